@@ -1,6 +1,6 @@
 """Any mapping counts as a dict, and the array of any library as NumPy's."""
 
-from collections import UserDict, namedtuple
+from collections import ChainMap, UserDict, namedtuple
 from types import MappingProxyType
 
 import numpy as np
@@ -20,18 +20,15 @@ USES = {
 }
 
 
-@pytest.mark.parametrize("use", USES)
-@pytest.mark.parametrize("mapping", [UserDict, MappingProxyType])
+@pytest.mark.parametrize(
+    ("use", "mapping"), [(use, UserDict) for use in USES] + [(use, MappingProxyType) for use in USES if "map" in use]
+)
 def test_mappings_are_rows_and_batches(use, mapping):
     assert USES[use](lambda a, b: mapping({"a": a, "b": b})).take_all() == [{"a": [1, 2], "b": 3}]
 
 
-class Labelled(UserDict):
-    attrs = {"unit": "m"}  # noqa: RUF012
-
-
-@pytest.mark.parametrize("item", [Labelled({"a": 1}), UserDict({1: 2})])
-def test_a_mapping_that_a_row_cannot_hold_is_an_item(item):
+@pytest.mark.parametrize("item", [ChainMap({"a": 1}), MappingProxyType({"a": 1}), UserDict({1: 2})])
+def test_other_mappings_are_items(item):
     assert data.from_items([item]).take_all() == [{"item": item}]
 
 

@@ -8,6 +8,7 @@ import codecs
 import copy
 import functools
 import itertools
+from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -191,15 +192,16 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
 
 
 def _is_row(item: object) -> bool:
-    """Return whether a row can hold all of an item. An xarray dataset or HDF5 group also has attributes."""
-    if isinstance(item, dict) or not isinstance(item, Mapping):
-        return isinstance(item, dict)
-    return not hasattr(type(item), "attrs") and all(isinstance(key, str) for key in item)
+    """Return whether an item is a dict. Other mappings, such as an xarray dataset, are more than their entries."""
+    return isinstance(item, dict) or (isinstance(item, UserDict) and all(isinstance(key, str) for key in item))
 
 
 @_accepts_parallelism
 def from_items(items: Iterable[object], *, override_num_blocks: int | None = None) -> Dataset:
-    """Create a dataset from Python objects. A mapping becomes a row; any other object becomes the column `item`.
+    """Create a dataset from Python objects.
+
+    A dict becomes a row, as does a `UserDict` with string keys, such as a tokenizer's output. Any other object becomes
+    the column `item`.
 
     Example:
         >>> zmesh.data.from_items(["a", "b"]).take_all()
