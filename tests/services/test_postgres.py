@@ -3,7 +3,8 @@
 import contextlib
 import functools
 import importlib
-from decimal import Decimal
+import subprocess
+import sys
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -11,6 +12,7 @@ import pytest
 
 import zmesh
 from tests.laptop import PLACES, Project
+from tests.releases.history import extract_release
 from tests.services import postgres
 from zmesh import data
 from zmesh.data.expressions import col
@@ -119,14 +121,25 @@ def test_daily_exports_fit_together(connect, tmp_path):
     assert [(total,)] == execute(connect, "select sum(9 * amount * amount + amount) from items")
 
 
-@pytest.mark.parametrize("kind", ["parquet", "delta"])
-def test_rows_are_appended_to_an_export_whose_precision_was_inferred(connect, tmp_path, kind):
-    for rows in (
-        data.from_items([{"amount": Decimal("9.50")}]),
-        data.read_sql("select amount from items where id = 4", connect),
-    ):
-        getattr(rows, f"write_{kind}")(tmp_path)
-    assert getattr(data, f"read_{kind}")(tmp_path).sum("amount") == Decimal("11.50")
+EXPORT = """
+import importlib, sys, zmesh
+assert zmesh.__version__ == "0.4.0"
+zmesh.init("local", num_cpus=1)
+driver, address, folder = sys.argv[1:]
+rows = zmesh.data.read_sql("select * from items where id < 9", lambda: importlib.import_module(driver).connect(address))
+rows.write_parquet(folder + "/parquet")
+rows.write_delta(folder + "/delta")
+"""
+
+
+def test_rows_are_appended_to_an_export_whose_precision_was_inferred(connect, address, tmp_path):
+    command = [sys.executable, "-c", EXPORT, connect.func.__module__.partition(".")[0], address, tmp_path]
+    subprocess.run(command, cwd=extract_release("0682cdef", tmp_path / "release"), check=True)
+    expected = execute(connect, "select * from items where id < 9 union all select * from items where id = 4")
+    for kind in "parquet", "delta":
+        getattr(data.read_sql("select * from items where id = 4", connect), f"write_{kind}")(tmp_path / kind)
+        rows = getattr(data, f"read_{kind}")(tmp_path / kind).take_all()
+        assert sorted(tuple(row.values()) for row in rows) == sorted(expected)
 
 
 def test_decimals_of_varying_scale_fit_into_delta(connect, tmp_path):
