@@ -114,6 +114,36 @@ FORMATS = {
         "save_file({name: numpy.ones(1)}, path)",
         "min(load_file(path))",
     ),
+    "torchscript": (
+        "import torch; model = torch.nn.Linear(1, ord(name))",
+        "torch.jit.trace(model, torch.ones(1)).save(path)",
+        "chr(len(torch.jit.load(path).bias))",
+    ),
+    "xgboost": (
+        "import xgboost as x; rows = x.DMatrix([[1]], label=[1], feature_names=[name])",
+        "x.train({}, rows, 1).save_model('best.json')",
+        "x.Booster(model_file='best.json').feature_names[0]",
+    ),
+    "lightgbm": (
+        "import lightgbm as l, numpy; rows = l.Dataset(numpy.ones((2, 1)), [0, 1], feature_name=[name])",
+        "l.train({'verbose': -1}, rows, 1).save_model(path)",
+        "l.Booster(model_file=path).feature_name()[0]",
+    ),
+    "h5py": (
+        "import h5py",
+        "with h5py.File(path, 'w', locking=False) as file: file[name] = 1",
+        "min(h5py.File(path, locking=False))",
+    ),
+    "thread": (
+        "from concurrent.futures import ThreadPoolExecutor; pool = ThreadPoolExecutor()",
+        "saved = pool.submit(path.write_text, name); train.report({'loss': 0}); saved.result()",
+        "pool.submit(path.read_text).result()",
+    ),
+    "many files": (
+        "for n in range(210): Path(f'{name}{n}').write_text('')",
+        "path.write_text(name)",
+        "path.read_text()",
+    ),
 }
 PAUSING = """
 def loop(config):
@@ -171,6 +201,29 @@ def loop(config):
 
 show(search(train.DataParallelTrainer(loop)))
 """
+
+
+THREAD_IN_BARRIER = """
+import threading
+from zmesh.train import collective
+
+def loop(config):
+    ready = marks / config["name"]
+    if train.get_context().get_world_rank() == 0:
+        threading.Timer(1, ready.write_text, [""]).start()
+    else:
+        while not ready.exists():
+            time.sleep(0.05)
+    collective.barrier()
+    train.report({"loss": 0})
+
+scaling = train.ScalingConfig(num_workers=2, resources_per_worker={"CPU": 0.25})
+print(len(search(train.DataParallelTrainer(loop, scaling_config=scaling))))
+"""
+
+
+def test_a_thread_writes_while_its_rank_waits_for_the_others(project):
+    assert project.run(PRELUDE + THREAD_IN_BARRIER).stdout == "3\n"
 
 
 @pytest.mark.parametrize("program", [LOCKED, CACHED], ids=["locked", "cached"])

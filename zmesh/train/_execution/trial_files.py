@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import zlib
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -25,15 +25,38 @@ from zmesh.tune._storage.file_systems import is_on_network
 
 CLOCK_ERROR_S = 0.02  # the times of files come from a coarse clock
 MAX_INPUTS = 100_000  # those that were read longest ago are forgotten
-MAX_FILES_PER_DIRECTORY = 200  # each access costs a round trip, and further files are not announced
+# Each access costs a round trip. Further files in a directory are announced only while that takes little of the time.
+MAX_FILES_PER_DIRECTORY = 200
+WAIT_BUDGET_S, WAIT_SHARE = 10.0, 0.05
 
-_NATIVE_LIBRARIES = ("torch", "safetensors")  # they write files without Python's audit events
+# These open files without Python's audit events. {library: {function: its arguments -> (file, mode)}}
+_NATIVE: dict[str, dict[str, Callable[..., tuple[Any, str]]]] = {
+    "torch": {
+        "save": lambda obj, f, *_, **__: (f, "w"),
+        "jit.RecursiveScriptModule.save": lambda self, f, *_, **__: (f, "w"),
+        "jit.ScriptModule.save": lambda self, f, *_, **__: (f, "w"),
+        "jit.load": lambda f, *_, **__: (f, "r"),
+    },
+    "safetensors": {
+        "serialize_file": lambda tensor_dict, filename, *_, **__: (filename, "w"),
+        "safe_open.__init__": lambda self, filename, *_, **__: (filename, "r"),
+    },
+    "xgboost": {
+        "Booster.save_model": lambda self, fname: (fname, "w"),
+        "Booster.load_model": lambda self, fname: (fname, "r"),
+    },
+    "lightgbm": {
+        "Booster.save_model": lambda self, filename, *_, **__: (filename, "w"),
+        "Booster.__init__": lambda self, params=None, train_set=None, model_file=None, *_, **__: (model_file, "r"),
+    },
+    "h5py": {"File.__init__": lambda self, name, mode="r", *_, **__: (name, mode)},
+}
 _NOT_STORED = (os.devnull, *_system.KERNEL_DIRECTORIES)
 _ZMESH = os.path.join(Path(__file__).parents[2], "")
 
 
 class TrialFiles:
-    """Watches the file accesses of the thread that creates it, for the life of the process.
+    """Watches the file accesses of the thread that creates it and of later ones, for the life of the process.
 
     Args:
         announce: Sends accesses to Tune, and returns once they are permitted.
@@ -42,17 +65,19 @@ class TrialFiles:
 
     def __init__(self, announce: Callable[[list[Access]], None], namespace: dict[str, Any]) -> None:
         self._announce, self._namespace = announce, namespace
-        self._thread = os.getpid(), threading.get_ident()
-        self._is_busy = False
+        self._pid, self._thread = os.getpid(), threading.current_thread()
+        # Those of the runtime, which deliver the announcements, and those that are in a method of this class.
+        self._unwatched = {*threading.enumerate()} - {self._thread}
+        self._waited_s = 0.0
         self._began_at = time.time() - CLOCK_ERROR_S
         self._directory = os.environ.get("TUNE_ORIG_WORKING_DIR", "")
-        self._inputs: dict[str, None] = {}  # read before they were written; trials share those on purpose
+        self._inputs: OrderedDict[str, None] = OrderedDict()  # read before they were written, so shared on purpose
         self._written: dict[str, object] = {}  # {path: its status when it was last permitted to be read}
         self._counts: Counter[str] = Counter()  # of `_written`, by directory
         self._temporary: set[str] = set()  # directories that no other trial knows
         self._has_open_writes = False
-        self._unwrapped = {*_NATIVE_LIBRARIES}
-        for name in self._unwrapped & sys.modules.keys():
+        self._unwrapped = {library: {**functions} for library, functions in _NATIVE.items()}
+        for name in _NATIVE.keys() & sys.modules.keys():
             self._wrap(name)
         handlers: dict[str, Callable[..., None]] = {
             "open": self._on_open,
@@ -106,15 +131,15 @@ class TrialFiles:
                 self._announce([(FLUSH,)])
 
     def _is_watched(self) -> bool:
-        return not self._is_busy and self._thread == (os.getpid(), threading.get_ident())
+        return os.getpid() == self._pid and threading.current_thread() not in self._unwatched
 
     @contextlib.contextmanager
     def _busy(self) -> Iterator[None]:
-        self._is_busy = True
+        self._unwatched.add(thread := threading.current_thread())
         try:
             yield
         finally:
-            self._is_busy = False
+            self._unwatched.discard(thread)
 
     def _on_open(self, file: Any, mode: str | None, flags: int) -> None:
         if flags & os.O_TRUNC:
@@ -136,30 +161,36 @@ class TrialFiles:
         self._temporary.add(_path_of(path))
 
     def _on_import(self, name: str, *details: Any) -> None:
-        if (library := name.partition(".")[0]) in self._unwrapped:
+        if self._unwrapped.get(library := name.partition(".")[0]):
             self._wrap(library)
 
     def _writes(self, path: str, contents: str = "") -> list[Access]:
         """Record a write, and return the access to announce, if any. `contents` is a file with what will be written."""
         if not path or path in self._inputs or path.startswith(_NOT_STORED) or self._is_temporary(path):
             return []
+        if "__pycache__" in path:  # the runtime may import a module while it holds a lock
+            return []
         if path not in self._written:
             self._counts[os.path.dirname(path)] += 1
-            if self._counts[os.path.dirname(path)] > MAX_FILES_PER_DIRECTORY:
+            is_costly = self._waited_s > WAIT_BUDGET_S + WAIT_SHARE * (time.time() - self._began_at)
+            if is_costly and self._counts[os.path.dirname(path)] > MAX_FILES_PER_DIRECTORY:
                 return []
         self._written[path] = None
-        return [(WRITE, self._place(path), _checksum(contents) if os.path.isfile(contents) else None)]
+        checksum = _checksum(contents) if os.path.isfile(contents) else None
+        return [(WRITE, self._place(path), checksum, threading.current_thread() is not self._thread)]
 
     def _send(self, writes: list[Access]) -> None:
         if writes:
             self._has_open_writes = True
+            began = time.monotonic()
             self._announce(writes)
+            self._waited_s += time.monotonic() - began
 
     def _read(self, path: str) -> None:
         if path not in self._written:
             self._inputs[path] = None
             if len(self._inputs) > MAX_INPUTS:
-                del self._inputs[next(iter(self._inputs))]
+                self._inputs.popitem(last=False)
         elif not os.path.isdir(path) and ((status := _status(path)) is None or status != self._written[path]):
             self._announce([(READ, self._place(path))])
             self._written[path] = status
@@ -178,27 +209,32 @@ class TrialFiles:
         return _disk(os.path.dirname(path), self._directory if is_in_project else ""), path
 
     def _wrap(self, library: str) -> None:
-        """Import one of `_NATIVE_LIBRARIES`, and make it announce its files."""
-        name = "save" if library == "torch" else "serialize_file"
+        """Import a library of `_NATIVE`, and make it announce its files."""
         try:
             module = importlib.import_module(library)
-            original = getattr(module, name)
-        except (ImportError, AttributeError):  # it is missing, or still being imported
+        except ImportError:
             return
-        self._unwrapped.remove(library)
+        for function, access in [*self._unwrapped[library].items()]:
+            *parents, name = function.split(".")
+            with contextlib.suppress(KeyError, AttributeError, TypeError):  # it is still being imported, or immutable
+                owner = functools.reduce(lambda parent, child: vars(parent)[child], parents, module)
+                wrapper = self._announcing(original := getattr(owner, name), access)
+                del self._unwrapped[library][function]
+                setattr(owner, name, wrapper)
+                modules = [other for key, other in [*sys.modules.items()] if key.partition(".")[0] == library]
+                for namespace in self._namespace, *(getattr(other, "__dict__", {}) for other in modules):
+                    if namespace.get(name) is original:
+                        namespace[name] = wrapper
 
+    def _announcing(self, original: Callable[..., Any], access: Callable[..., tuple[Any, str]]) -> Callable[..., Any]:
         @functools.wraps(original)
-        def save(*args: Any, **kwargs: Any) -> Any:
-            self.write(args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename")))
-            return original(*args, **kwargs)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            with contextlib.suppress(TypeError, ValueError):  # the function will refuse these arguments
+                file, mode = access(*args, **kwargs)
+                (self.write if mode == "w" else self.read)(file)
+            return None if original is object.__init__ else original(*args, **kwargs)
 
-        modules = [other for key, other in [*sys.modules.items()] if key.partition(".")[0] == library]
-        for namespace in self._namespace, *(getattr(other, "__dict__", {}) for other in modules):
-            if namespace.get(name) is original:
-                namespace[name] = save
-        if library == "safetensors":
-            with contextlib.suppress(TypeError):  # the class may become immutable
-                module.safe_open.__init__ = lambda _, filename, *args, **kwargs: self.read(filename)
+        return wrapper
 
 
 @functools.lru_cache(maxsize=1024)

@@ -5,6 +5,7 @@ import os
 import socket
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -41,6 +42,9 @@ ORDER = "order"  # the payload is (dataset name, Fingerprint)
 CLAIM = "claim"  # the payload is a list of `Access`, which awaits a reply; sent only after `RankWorker.enter_trial`
 
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
+CLAIM_POLL_S = 0.1
+# No claim is answered during a collective call, in which the other ranks may be waiting for this one's thread.
+CLAIM_PATIENCE_S = 10.0
 
 STOP = object()  # sent instead of a reply to interrupt a waiting rank
 
@@ -53,6 +57,7 @@ class _ActorSession(TrainSession):
         self.events: SimpleQueue[Event] = SimpleQueue()
         self.replies: SimpleQueue[Any] = SimpleQueue()
         self.is_waiting = False
+        self._waiting_since = 0.0
         self.is_stopping = False  # the controller answers no more events
         self.drain_delay: object = None  # keeps the handle of this host's `DrainDelay` actor alive
         self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
@@ -61,15 +66,16 @@ class _ActorSession(TrainSession):
         self.events.put((ORDER, (name, fingerprint)))
 
     def announce(self, accesses: list[Access]) -> None:
-        if not self.is_stopping:
-            self._call_controller((CLAIM, accesses))
+        """Wait until the controller permits file accesses. Any thread may call it."""
+        granted = threading.Event()
+        self.events.put((CLAIM, (accesses, granted)))
+        while not (self.is_stopping or (self.is_waiting and time.monotonic() > self._waiting_since + CLAIM_PATIENCE_S)):
+            if granted.wait(CLAIM_POLL_S):
+                return
 
     def collective_call(self, call: str, argument: Any) -> Any:
-        return self._call_controller((COLLECTIVE, (call, argument)))
-
-    def _call_controller(self, event: Event) -> Any:
-        self.is_waiting = True
-        self.events.put(event)
+        self._waiting_since, self.is_waiting = time.monotonic(), True
+        self.events.put((COLLECTIVE, (call, argument)))
         reply = self.replies.get()
         self.is_waiting = False
         if reply is STOP:
@@ -104,6 +110,7 @@ class RankWorker:
         self._error: BaseException | None = None
         self._has_started = False
         self._is_in_trial = False
+        self._sent_claim: threading.Event | None = None
         self._test_listener: socket.socket | None = None
 
     def process_info(self) -> ProcessInfo:
@@ -193,17 +200,24 @@ class RankWorker:
         except BaseException as error:  # raised again by the method `error`
             self._error = error
             event = RETURNED if is_clean_exit(error) else RAISED, None
+        session.is_stopping = True
         leave_session(session)
         session.events.put(event)
 
     def advance(self, reply: tuple[Any] | None = None) -> Event:
-        """Deliver the reply to a pending collective call, if there is one, and return the rank's next event."""
-        if reply is not None:
+        """Deliver the reply to a pending claim or collective call, if any, and return the rank's next event."""
+        if self._sent_claim is not None:
+            self._sent_claim.set()
+            self._sent_claim = None
+        elif reply is not None:
             self._session.replies.put(reply[0])
         try:
-            return self._session.events.get(timeout=HEARTBEAT_S)
+            kind, payload = self._session.events.get(timeout=HEARTBEAT_S)
         except Empty:
             return BUSY, self._current_line()
+        if kind == CLAIM:
+            payload, self._sent_claim = payload
+        return kind, payload
 
     def stop(self) -> None:
         """Raise KeyboardInterrupt in the training function, and return once its `finally` blocks have run."""

@@ -13,7 +13,7 @@ MAX_PLACES = 100_000  # those that were written longest ago are forgotten
 Place = tuple[str, str]  # (the disk, the path on it)
 
 # An access is a plain tuple that begins with one of these.
-WRITE = "write"  # (place, the checksum of the new contents, or None if it is unknown)
+WRITE = "write"  # (place, the checksum of the new contents, or None, whether it may go on after a FLUSH)
 READ = "read"  # (place,)
 REPORT = "report"  # (the place of a directory, those of its new files); the only access that is announced afterwards
 FLUSH = "flush"  # (); the trial's writes have ended
@@ -67,7 +67,7 @@ class Claims:
                 return lost
         return ""
 
-    def _write(self, trial_id: str, place: Place, checksum: int | None = None) -> None:
+    def _write(self, trial_id: str, place: Place, checksum: int | None = None, is_async: bool = False) -> None:
         own = _Version(checksum)
         others = {
             other_id: version
@@ -79,7 +79,8 @@ class Claims:
                 version.is_lost = True
                 own.is_lost |= version.is_open
         self._versions[place] = others | {trial_id: own}
-        self._open.setdefault(trial_id, []).append(own)
+        if not is_async:
+            self._open.setdefault(trial_id, []).append(own)
         if len(self._versions) > MAX_PLACES:
             del self._versions[next(iter(self._versions))]
 
@@ -97,7 +98,6 @@ class Claims:
         is_announced = own is not None and own in self._open.get(trial_id, ())
         lost = next(filter(None, (self._read(trial_id, place) for place in (directory, *files))), "")
         if not (lost or is_announced):  # then it may write there at any time
-            self._write(trial_id, directory)
-            self._open[trial_id].pop()
+            self._write(trial_id, directory, is_async=True)
             return directory[1] if self._versions[directory][trial_id].is_lost else ""
         return lost
