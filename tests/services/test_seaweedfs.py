@@ -10,6 +10,8 @@ import zmesh
 from tests import s3
 from tests.laptop import PLACES, Project
 from tests.ports import free_ports
+from tests.releases.history import extract_release
+from tests.until import until
 from zmesh import data
 from zmesh.util.checkpoint import Store
 
@@ -132,3 +134,99 @@ def test_an_error_names_the_host_and_the_line_that_sends_credentials(server, tmp
     assert len(lines) == 3, errors
     assert s3.SECRET not in errors
     assert project.run(PROGRAM.format(init=lines[0]), url).stdout == "6\n7\n8\n"
+
+
+TUNNELLED = """
+import os, sys, zmesh
+from pyarrow import parquet
+from zmesh import data
+from zmesh.util.checkpoint import Store
+zmesh.init(num_cpus=2, runtime_env={"env_vars": eval(sys.argv[2])})
+url, rows = sys.argv[1], data.range(4, override_num_blocks=2)
+store = Store(url + "/store")
+
+def in_task(function, **options):
+    return zmesh.get(zmesh.remote(num_cpus=0.1, **options)(function).remote())
+
+def write():
+    rows.write_parquet(url + "/rows", mode="overwrite")
+    return sum(parquet.read_table(url + "/rows")["id"].to_pylist())
+
+def read():
+    return data.read_parquet(url + "/rows").map(dict).sum("id")
+
+def s3a():
+    rows.write_parquet("s3a" + url[2:] + "/s3a", mode="overwrite")
+    return data.read_parquet("s3a" + url[2:] + "/s3a").map(dict).sum("id")
+
+def delta():
+    rows.write_delta(url + "/delta", mode="overwrite")
+    return data.read_delta(url + "/delta").map(dict).sum("id")
+
+def checkpoint():
+    in_task(lambda: store.save("state", 6))
+    return store.load("state")
+
+def memo():
+    return in_task(lambda: 6, memo=url + "/memo")
+
+def nested():
+    return in_task(lambda: min(write(), read(), delta()))
+
+for use in sys.argv[3:]:
+    try:
+        print(use, globals()[use]())
+    except Exception as error:
+        print(use, repr(str(error)[-500:]))
+"""
+
+
+def project_with_tunnel(server, tmp_path, monkeypatch, **variables):
+    monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+    variables = {name: value for name, value in os.environ.items() if "AWS_" in name} | variables
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://tunnel:{server.port}")
+    return Project(tmp_path, "laptop", "tunnel", **variables)
+
+
+@pytest.mark.parametrize("release", ["0682cdef", ""])
+def test_hosts_reach_the_server_at_their_own_address(server, tmp_path, monkeypatch, release):
+    uses, variables = ["write", "read", "s3a", "delta", "checkpoint", "memo", "nested"], {}
+    if release:
+        uses.remove("read")  # its tasks tried the tunnel
+        variables["PYTHONPATH"] = str(extract_release(release, tmp_path / "release"))
+        monkeypatch.setenv("PYTHONPATH", variables["PYTHONPATH"])
+    project = project_with_tunnel(server, tmp_path, monkeypatch, **variables)
+    url = f"s3://{s3.BUCKET}/{uuid.uuid4().hex}"
+    for _ in range(2):
+        assert project.run(TUNNELLED, url, {}, *uses).stdout.splitlines() == [f"{use} 6" for use in uses]
+    assert not [key for key in keys_below(server, url) if ".zmesh-probe" in key]
+
+
+def keys_below(server, url):
+    s3fs = pytest.importorskip("s3fs")
+    return s3fs.S3FileSystem(endpoint_url=f"http://127.0.0.1:{server.port}", skip_instance_cache=True).find(url)
+
+
+@pytest.mark.parametrize("how", ["env_vars", "without s3fs"])
+def test_datasets_need_no_tunnel_on_hosts(server, tmp_path, monkeypatch, how):
+    chosen, variables = {}, {}
+    if how == "env_vars":
+        chosen, variables = {"AWS_ENDPOINT_URL": os.environ["AWS_ENDPOINT_URL"]}, {"AWS_ENDPOINT_URL": ""}
+    project = project_with_tunnel(server, tmp_path, monkeypatch, **variables)
+    program = TUNNELLED if chosen else TUNNELLED.replace('store = Store(url + "/store")', 'sys.modules["s3fs"] = None')
+    done = project.run(program, f"s3://{s3.BUCKET}/{uuid.uuid4().hex}", chosen, "write", "read")
+    assert done.stdout == "write 6\nread 6\n"
+
+
+def test_hosts_do_not_use_another_server_in_place_of_the_tunnel(server, tmp_path, monkeypatch, request):
+    other, name = s3.Server(), uuid.uuid4().hex
+    request.addfinalizer(other.kill)
+    until(other.put, 120)
+    url = f"s3://{s3.BUCKET}/{name}"
+    server.put(f"{name}/a.csv", b"id\n6\n"), other.put(f"{name}/a.csv", b"id\n77\n")
+    project = project_with_tunnel(server, tmp_path, monkeypatch, AWS_ENDPOINT_URL=f"http://127.0.0.1:{other.port}")
+    program = TUNNELLED.replace('read_parquet(url + "/rows")', 'read_csv(url + "/a.csv")')
+    write, checkpoint, read = project.run(program, url, {}, "write", "checkpoint", "read").stdout.splitlines()
+    assert all(re.search("the host host-[ab] cannot connect.*env_vars", line) for line in (write, checkpoint))
+    assert "connect to tunnel" in read
+    assert keys_below(other, url) == keys_below(server, url) == [f"{s3.BUCKET}/{name}/a.csv"]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from zmesh._base.extras import missing_package
-from zmesh._base.files import aws, operations
+from zmesh._base.files import aws, operations, same_server
 from zmesh._base.files.locations import is_url as is_url
 from zmesh._base.files.locations import path_within, resolve_fsspec
 from zmesh._base.files.locations import plain_path as plain_path
@@ -63,8 +63,9 @@ class Storage:
     def _connected(self) -> Iterator[Any]:
         """Yield the filesystem with its listing cache cleared, and convert client errors to OSError."""
         files = self._files
-        if self._filesystem is None and self.url.startswith("s3") and aws.program_endpoint():
-            files = resolve_fsspec(self.url)[0]  # an unpickled client would use this host's endpoint
+        is_s3 = self._filesystem is None and self.url.startswith("s3")
+        if is_s3 and (same_server.confirm(self.url) or aws.program_endpoint()):
+            files = resolve_fsspec(self.url)[0]  # an unpickled client may have another endpoint
         if hasattr(self._filesystem, "type_name"):  # an Arrow filesystem, which may wrap an fsspec filesystem
             from zmesh._base.files.arrow_handler import as_arrow
 

@@ -19,6 +19,7 @@ import pyarrow as pa
 from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.extras import require
+from zmesh._base.files import same_server
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_errors
@@ -185,10 +186,11 @@ def write_files(
     folder = OutputDirectory(target_fs, root.rstrip("/"))
     if ending == "parquet" or mode == "overwrite":
         refuse_write_into_table(target_fs, root, redact(sink.path))
+    if is_object_store(target_fs):  # like those of a read, the tasks get this client's endpoint
+        sink = replace(sink, path=root, filesystem=target_fs, url=sink.path if filesystem is None else "")
+        same_server.confirm(sink.url)
     if may_create_dir:
         folder.create()
-    if is_object_store(target_fs):  # like those of a read, the tasks get this client's endpoint
-        sink = replace(sink, path=root, filesystem=target_fs)
     is_staged = mode == "overwrite" or name_provider is not None  # a provider's names may collide with existing files
     run = partial(_run_sink, dataset, min_rows=min_rows, resources=resources)
     _write_all_or_none(run, sink, folder, root, mode, is_new=is_new, is_staged=is_staged)

@@ -168,7 +168,7 @@ class FileBasedDatasource(Datasource):
 def _read_file(source: FileBasedDatasource, file: File) -> Iterator[pa.Table]:
     with (
         openable_path(file) as path,
-        source._open_input_source(file.filesystem, path, **source._open_stream_args) as stream,
+        source._open_input_source(file.reachable_filesystem(), path, **source._open_stream_args) as stream,
     ):
         for batch in source._read_stream(stream, file.path):
             yield from_batch(batch, "_read_stream")

@@ -3,6 +3,11 @@
 import functools
 import os
 import re
+import time
+from collections.abc import Callable
+
+CONNECT_TIMEOUT_S = 3.0
+PROBE_SHARE = 0.02  # of the time, at most, is spent on trying an unreachable endpoint again
 
 _ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")  # in order of precedence
 _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
@@ -15,6 +20,11 @@ _REFUSAL = (
 sent_endpoint = ""  # if the program has none, each host uses its own
 of_host: dict[str, str | None] = {}  # the endpoint variables that neither the program nor a runtime_env has set
 unsent: dict[str, str | None] = {}  # this host's value of each AWS variable that differs in the program's shell
+# Asks the driver for an object at a URL; see same_server.py. Returns False if the job has no driver.
+request_marker: Callable[[str], bool] = lambda location: False  # noqa: E731
+
+_reached: set[str] = set()
+_retry_at: dict[str, float] = {}  # by unreachable endpoint
 
 
 def note_host(differing: dict[str, str | None]) -> None:
@@ -56,12 +66,43 @@ def _read_endpoint(path: str, name: str, modified_ns: int) -> str:
 
 
 def program_endpoint() -> str:
-    """Return the program's endpoint if this host would use another, unless a task or runtime_env has chosen that."""
-    return sent_endpoint if sent_endpoint and _has_other_endpoint() else ""
+    """Return the program's endpoint if this host must use it in place of another."""
+    return sent_endpoint if sent_endpoint and has_other_endpoint() and not is_cut_off() else ""
 
 
-def _has_other_endpoint() -> bool:
-    name = next(filter(os.environ.get, _ENDPOINTS), _ENDPOINTS[-1])
+def is_cut_off() -> bool:
+    """Return whether this worker has an endpoint of its own, and has never been able to connect to the program's."""
+    if not sent_endpoint or sent_endpoint in _reached or own_endpoint() in ("", sent_endpoint):
+        return False
+    if (began := time.monotonic()) >= _retry_at.get(sent_endpoint, 0.0):
+        if _accepts_connections(sent_endpoint):
+            _reached.add(sent_endpoint)
+            return False
+        _retry_at[sent_endpoint] = began + (time.monotonic() - began) / PROBE_SHARE
+    return True
+
+
+def _accepts_connections(endpoint: str) -> bool:
+    import socket
+    from urllib.parse import urlsplit
+
+    try:
+        url = urlsplit(endpoint if "://" in endpoint else f"https://{endpoint}")
+        port = url.port or (80 if url.scheme == "http" else 443)
+        socket.create_connection((url.hostname, port), CONNECT_TIMEOUT_S).close()
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def endpoint_variable() -> str:
+    """Return the name of the variable that selects the endpoint of this process."""
+    return next(filter(os.environ.get, _ENDPOINTS), _ENDPOINTS[-1])
+
+
+def has_other_endpoint() -> bool:
+    """Return whether this host's endpoint is not the program's, unless a task or runtime_env has chosen it."""
+    name = endpoint_variable()
     return (name, os.environ.get(name)) in of_host.items() and own_endpoint() != sent_endpoint
 
 

@@ -43,6 +43,11 @@ class DriverFiles:
 
     def reported(self, effect: fx.CopyReported) -> None:
         """Handle a worker's report. The caller holds the lock."""
+        if effect.event == CopyEvent.MARKER_WANTED:
+            from zmesh._base.files import same_server
+
+            same_server.show_marker(os.fsdecode(effect.path))
+            return
         self._written.reported(effect)
         if effect.event in host_differences.EVENTS:
             self.differences.add(effect)

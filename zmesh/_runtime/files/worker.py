@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.files import aws
 from zmesh._base.log import warn
 from zmesh._options import archives
 from zmesh._runtime.files import copies, missing
@@ -81,6 +82,7 @@ class WorkerFiles:
             task_accesses,  # not needed on one host
         )
 
+        aws.request_marker = self._request_marker
         callers.own_modules.update(config.get("own_modules", ()))
         accesses = self.accesses = task_accesses.TaskAccesses(self._watcher)
         if shared.share is None or shared.view.moved:
@@ -88,6 +90,10 @@ class WorkerFiles:
         shell_variables.watch(
             config.get("variables", {}), lambda name: accesses.report_soon(CopyEvent.VARIABLE_READ, name)
         )
+
+    def _request_marker(self, location: str) -> bool:
+        self._report(CopyReport(CopyEvent.MARKER_WANTED, os.uname().nodename, os.fsencode(location), b""))
+        return self._serves_driver
 
     def ignore_variables(self, names: Iterable[str | bytes]) -> None:
         """Stop watching the environment variables that the program has set for its tasks."""

@@ -24,6 +24,7 @@ class CopyEvent(IntEnum):
     WROTE = 14  # like READ, names that a task has opened for writing
     REREAD = 15  # like READ, names of files that tasks have written
     JOB_STARTED = 16  # only to the node: `path` is the copy in which this worker runs a submitted command
+    MARKER_WANTED = 17  # `path` is the URL of an empty S3 object that the driver is to create for a moment
 
 
 @message(150)

@@ -16,6 +16,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 
 from zmesh._api import internal
+from zmesh._base.files import same_server
 from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
@@ -99,13 +100,22 @@ class File:
         """Whether this process can read the file from a mounted filesystem."""
         return self.is_mounted
 
+    def reachable_filesystem(self) -> Any:
+        """Return the filesystem, at this host's S3 endpoint if it needs that and finds the very file there."""
+        own = self.filesystem if self.is_mounted else same_server.redirected(self.filesystem)
+        if own is self.filesystem:
+            return own
+        info = own.get_file_info(self.path)
+        difference_ns = abs((info.mtime_ns or 0) - (self.listed_mtime_ns or 0))  # only listings have fractions
+        return own if info.size == self.size and difference_ns <= 10**9 else self.filesystem
+
     def open(self, *, seekable: bool = True) -> Any:
         """Open the file's bytes as they are stored. Failures of a remote store raise ConnectionError."""
 
         def opened() -> Any:
             if seekable:
-                return self.filesystem.open_input_file(self.path)
-            return self.filesystem.open_input_stream(self.path, compression=None)
+                return self.reachable_filesystem().open_input_file(self.path)
+            return self.reachable_filesystem().open_input_stream(self.path, compression=None)
 
         if self.is_local:
             return opened()

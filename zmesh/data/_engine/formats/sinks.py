@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base import stamps
+from zmesh._base.files import same_server
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
 from zmesh.data._engine import arrow_numpy, blocks, kernels
@@ -47,6 +48,7 @@ class FileSink:
         staging_dir: The directory within `path` that holds the files until all are complete; "" to write in place.
         marker: The stamp of a file that the driver has created in a local directory. A host that lacks it does not
             share the directory, so its tasks return the contents of their files, and the driver writes them.
+        url: The URL from which `path` and `filesystem` were resolved, if any.
     """
 
     path: str = field(repr=False)  # a URL may have credentials
@@ -59,6 +61,7 @@ class FileSink:
     run: str = field(default_factory=lambda: uuid.uuid4().hex)
     staging_dir: str = ""
     marker: stamps.Stamp | None = None
+    url: str = field(default="", repr=False)
 
     def check_writable(self) -> None:
         """Write a test byte if the directory is local.
@@ -123,6 +126,8 @@ class FileSink:
 
     def _create(self, folder: str, name: str, write: Callable[[Any], object]) -> str:
         filesystem, path = resolve_path(self.path, self.filesystem)
+        if same_server.confirm(self.url):
+            filesystem = same_server.redirected(filesystem)
         path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
         final_path = "/".join(part for part in (path, folder, name) if part)
         if is_object_store(filesystem):  # closing an upload publishes it, even after an error, so encode first

@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from zmesh._base.files import same_server
 from zmesh._base.files.locations import resolve_delta
 from zmesh._base.log import warn
 from zmesh.data._engine import blocks
@@ -140,7 +141,7 @@ def _is_bound(value: Any) -> bool:
 
 def _scan_fragments(whole: pa.Schema, fragments: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
     for fragment in fragments:
-        for group in fragment.split_by_row_group(schema=whole):
+        for group in same_server.redirected(fragment).split_by_row_group(schema=whole):
             yield from group.to_table(schema=whole, columns=schema.names, use_threads=False).to_batches()
 
 
@@ -148,7 +149,7 @@ def _scan_delta(tables: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
     import deltalake
 
     for arguments in tables:
-        yield from deltalake.DeltaTable(*arguments).scan(schema.names)
+        yield from deltalake.DeltaTable(*same_server.redirected(arguments)).scan(schema.names)
 
 
 def iceberg_source(
@@ -240,6 +241,8 @@ def write_delta(
     from deltalake import DeltaTable
     from deltalake.exceptions import CommitFailedError
 
+    if "endpoint" not in " ".join(storage_options or ()).lower():
+        same_server.confirm(path)
     path, storage_options = resolve_delta(path, storage_options)
     if mode == "append":
         dataset = dataset.materialize()  # first, so that commits made while it executes are no conflict
