@@ -419,6 +419,8 @@ def _dask(address: str) -> Any:
     client = distributed.Client(
         address if is_distant else f"{address}:8786", timeout=120, direct_to_workers=False if is_distant else None
     )
+    if __name__ != "__main__":
+        client.upload_file(__file__)
 
     def remote(num_cpus: int, resources: dict[str, int] | None = None) -> Any:
         options = {"pure": False, "workers": resources and list(resources)}

@@ -89,6 +89,14 @@ def through_interfaces(setting: str, name: str, ideal_s: float, costs: list[floa
         assert rows.map(lambda row: {"done": work(row["cost"])}).sum("done") == len(costs)
 
 
+class Model:
+    """A class, for which a dataset starts actors."""
+
+    def __call__(self, row: dict[str, float]) -> dict[str, int]:
+        """Work on a row."""
+        return {"done": work(row["cost"])}
+
+
 def warm_data() -> Any:
     """Return the data library, after every worker has imported it."""
     data = library("data")
@@ -111,6 +119,14 @@ def a_model_for_each_group() -> Steps:
     table = warm_data().from_items([{"key": row % 180} for row in range(1800)]).materialize()
     yield
     assert table.groupby("key").map_groups(lambda group: {"done": [work(0.2)]}).sum("done") == 180
+
+
+@program("items", 6.0, base.WITH_ACTORS)
+def slow_items_in_a_row_in_actors() -> Steps:
+    """The time includes the start of the actors."""
+    rows = warm_data().from_items([{"cost": cost} for cost in [0.0] * 4000 + [0.2] * 300])
+    yield
+    assert rows.map(Model, concurrency=WORKERS - 2).sum("done") == 4300
 
 
 @program("hosts", 2 * 0.4 + 23 * 0.1)
