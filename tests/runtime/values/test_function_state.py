@@ -1,6 +1,7 @@
 """Which calls count as changing the variables of their function."""
 
 import functools
+import math
 import random
 import sys
 import threading
@@ -9,6 +10,7 @@ import types
 import numpy as np
 import pytest
 
+from zmesh._runtime.values import function_state
 from zmesh._runtime.values.function_state import FunctionState
 
 CHANGING = [
@@ -30,6 +32,12 @@ CHANGING = [
     "state = {'model': threading.Lock(), 'n': 0}\ndef f(): state['n'] += 1",
     "def f(): helpers.count += 1",
     "def f(): helpers.add()",
+    "def f():\n import own_helpers\n own_helpers.count += 1",
+    "def f():\n from own_helpers import add\n add()",
+    "counts = np.zeros(1_000_000)\ndef f(): counts[-3] += 1",
+    "counts = dict.fromkeys(range(100_000), 0)\ndef f(): counts[3] += 1",
+    "bins = [[0] * 1000 for _ in range(100)]\ndef f(): bins[99][3] += 1",
+    "locks = [threading.Lock()] * 100\ndef f(): locks.pop()",
 ]
 UNCHANGED = [
     "table = {i: str(i) for i in range(100_000)}\ndef f(): return table[3]",
@@ -40,6 +48,7 @@ UNCHANGED = [
     "models = {}\ndef f(): models.setdefault('a', Net())",
     "load = functools.cache(lambda: [1])\ndef f(): return load()",
     "def f(): return helpers.count",
+    "table = np.zeros(5_000_000)\ndef f(): return table[3]",
     "a = [threading.Lock()]\na.append(a)\ndef f(): return a, f",
 ]
 
@@ -53,10 +62,28 @@ def test_a_change_of_the_variables_is_detected(source, monkeypatch, tmp_path):
     modules = {module.__name__: module for module in (functools, random, threading)}
     exec(source, namespace := {"__name__": "__main__", "np": np, "helpers": helpers, **modules})
     state = FunctionState(namespace["f"])
+    state.extend()
+    monkeypatch.setattr(function_state, "CHECK_SHARE", math.inf)
     assert not state.has_changed()
     for _ in range(2):
         namespace["f"]()
         assert state.has_changed() == (source in CHANGING)
+
+
+def test_a_module_is_watched_once_a_call_has_imported_it(monkeypatch, tmp_path):
+    def count():
+        import late_counter
+
+        late_counter.calls += 1
+
+    (tmp_path / "late_counter.py").write_text("calls = 0")
+    monkeypatch.syspath_prepend(tmp_path)
+    state = FunctionState(count)
+    count()
+    assert (state.extend(), state.extend(), state.has_changed()) == (True, False, False)
+    count()
+    del sys.modules["late_counter"]
+    assert state.has_changed()
 
 
 def test_a_mapped_array_is_not_read(tmp_path):

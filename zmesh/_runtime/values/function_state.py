@@ -1,21 +1,26 @@
 """Detects that the calls of a function have changed its variables, so that their order matters. Runs user code.
 
 The variables are the closure, globals, defaults and attributes of the function, and of the program's own functions,
-classes and modules that it refers to. Small values are compared by their pickles. Of a large or unpicklable one, only
-the length and the program's own parts are compared. A variable may come to hold a large or unpicklable object that is
-no array or collection: a model or a connection that is created on first use is not state.
+classes and modules that it refers to. Small values are compared by their pickles, and so are larger arrays and
+collections. Of any other value, only the length and the program's own parts are compared, because models and tokenizers
+fill caches. A variable may come to hold a large or unpicklable object that is no array or collection: a model or a
+connection that is created on first use is not state.
 """
 
 import functools
+import sys
 import types
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
+from time import perf_counter
 from typing import Any
 
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values.code_names import global_names
-from zmesh._runtime.values.snapshots import Record, RecordingPickler
+from zmesh._runtime.values.snapshots import RecordingPickler, record_of
 
-SMALL_BYTES = 64 * 1024
+SMALL_BYTES, LARGE_BYTES = 64 << 10, 32 << 20
+CHECK_SHARE = 0.05
 ITEMS_MAX = 32  # a large collection of up to this many items, such as a dict of models, is compared item by item
 
 Getter = Callable[[], Any]
@@ -25,14 +30,40 @@ class FunctionState:
     """The variables that some functions or other values reach, as they are now."""
 
     def __init__(self, *values: Any) -> None:
-        self._variables: list[_Variable] = []
-        pending, visited = [*_items(values)], dict[int, Any]()
-        while pending:
+        self._variables: list[_Variable | _Collection] = []
+        self._visited: dict[int, Any] = {}
+        self._collections: list[Any] = []  # not yet watched
+        self._imports: dict[str, set[str]] = {}  # {a module that a function may import: the names that it may use}
+        self._watch([*_items(values)])
+
+    def _watch(self, pending: list[Getter]) -> None:
+        while pending or (pending := self._imported_variables()):
             self._variables.append(variable := _Variable(pending.pop()))
             for holder in [variable.value] if variable.record is None else variable.record.identities:
-                if id(holder) not in visited:
-                    visited[id(holder)] = holder
+                if id(holder) not in self._visited:
+                    self._visited[id(holder)] = holder
                     pending += _variables_of(holder)
+                    if _is_collection(holder):
+                        self._collections.append(holder)
+                    elif isinstance(holder, types.FunctionType) and is_user_module(holder.__module__):
+                        self._note_imports(holder)
+
+    def _note_imports(self, function: types.FunctionType) -> None:
+        names, package = _names_in(function.__code__), function.__globals__.get("__package__")
+        for name in [*names, *(f"{package}.{name}" for name in names if package)]:
+            self._imports.setdefault(name, set()).update(names)
+
+    def _imported_variables(self) -> list[Getter]:
+        imported = [name for name in self._imports if name in sys.modules]
+        return [get for name in imported for get in _module_variables(sys.modules[name], self._imports.pop(name))]
+
+    def extend(self) -> bool:
+        """Also watch the modules that calls have imported, and large collections. Return whether any are new."""
+        count = len(self._variables)
+        self._watch([])
+        self._variables += [collection for collection in map(_Collection, self._collections) if collection.record]
+        self._collections.clear()
+        return len(self._variables) > count
 
     def has_changed(self) -> bool:
         """Return whether any variable differs from what it was."""
@@ -43,14 +74,14 @@ class _Variable:
     def __init__(self, get: Getter) -> None:
         self._get = get
         self.value = get()
-        self.record = _record_of(self.value)
+        self.record = record_of(self.value, SMALL_BYTES, _Pickler)
         self._length = _length_of(self.value)
 
     def has_changed(self) -> bool:
         value = self._get()
         if self.record is None:
             return value is not self.value or _length_of(value) != self._length
-        if (record := _record_of(value)) is not None:
+        if (record := record_of(value, SMALL_BYTES, _Pickler)) is not None:
             return record.parts != self.record.parts
         if hasattr(type(value), "__array__") or _length_of(value) > ITEMS_MAX:
             return True
@@ -59,20 +90,40 @@ class _Variable:
 
 
 class _Pickler(RecordingPickler):
+    bytes_max = SMALL_BYTES
+
     def reducer_override(self, value: Any) -> Any:
         reduced = super().reducer_override(value)
-        if reduced is NotImplemented and hasattr(type(value), "nbytes") and value.nbytes > SMALL_BYTES:
+        if reduced is NotImplemented and hasattr(type(value), "nbytes") and value.nbytes > self.bytes_max:
             raise OverflowError("pickling a mapped array would read its whole file")
         return reduced
 
 
-def _record_of(value: Any) -> Record | None:
-    record = Record(SMALL_BYTES)
-    try:
-        _Pickler(record).dump(value)
-    except Exception:
-        return None
-    return record
+class _Collection:
+    """A large array or built-in collection. It is compared for at most CHECK_SHARE of the time."""
+
+    def __init__(self, value: Any) -> None:
+        self._value, self._due_s = value, 0.0
+        self.record = record_of(value, LARGE_BYTES, _LargePickler)
+
+    def has_changed(self) -> bool:
+        if self.record is None or (began_s := perf_counter()) < self._due_s:
+            return False
+        record = record_of(self._value, LARGE_BYTES, _LargePickler)
+        if record is None or record.parts != self.record.parts:
+            return True
+        self._due_s = began_s + (perf_counter() - began_s) / CHECK_SHARE
+        return False
+
+
+class _LargePickler(_Pickler):
+    bytes_max = LARGE_BYTES
+
+
+def _is_collection(value: Any) -> bool:
+    if type(value).__module__ == "numpy" and hasattr(value, "flags"):
+        return bool(value.flags.writeable) and not hasattr(value, "filename")
+    return isinstance(value, dict | list | set | deque | bytearray) and len(value) > ITEMS_MAX
 
 
 def _length_of(value: Any) -> int:

@@ -97,7 +97,7 @@ class Snapshot:
             None  # makes a skipped comparison, at exit at the latest
         )
         started_at = perf_counter()
-        self._record = _record_of(value, sys.maxsize)
+        self._record = record_of(value, sys.maxsize)
         self._compared_at = perf_counter()
         self._cost_s = self._compared_at - started_at
         small = self._record is not None and self._record.is_plain and self._record.size <= PLAIN_BYTES_MAX
@@ -137,7 +137,7 @@ class Snapshot:
 
 
 def _differs(value: Any, before: "Record | None") -> bool:
-    now = None if before is None else _record_of(value, before.size)
+    now = None if before is None else record_of(value, before.size)
     return before is None or now is None or now.parts != before.parts
 
 
@@ -203,11 +203,11 @@ class RecordingPickler(pickle.Pickler):
         return NotImplemented
 
 
-def _record_of(value: Any, size_max: int) -> Record | None:
+def record_of(value: Any, size_max: int, pickler: type[RecordingPickler] = RecordingPickler) -> Record | None:
     """Pickle a value for comparison. Return None if it cannot be pickled or exceeds `size_max` bytes."""
     record = Record(size_max)
     try:
-        RecordingPickler(record).dump(value)
+        pickler(record).dump(value)
     except Exception:
         return None
     return record
