@@ -10,7 +10,9 @@ import pytest
 pytest.importorskip("pyarrow", reason="in the extra `data`")
 
 import zmesh
+from tests.until import until
 from zmesh import data
+from zmesh.util.state import list_actors
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +40,8 @@ def table(tmp_path):
         lambda table: table.map(slowly),
         lambda table: table.sort("id").map_batches(slowly, batch_size=1),
         lambda table: table.groupby("id").map_groups(slowly),
+        lambda table: table.map_batches(dict, batch_size=1).map_batches(slowly, batch_size=1),
+        lambda table: table.flat_map(lambda row: (yield slowly(row))),
     ],
 )
 def test_a_slow_function_on_a_small_table_uses_several_workers(table, plan):
@@ -46,19 +50,74 @@ def test_a_slow_function_on_a_small_table_uses_several_workers(table, plan):
     assert len(result.unique("pid")) > 1
 
 
+def test_the_rows_of_small_files_are_shared(tmp_path):
+    for number in range(100):
+        (tmp_path / f"{number:03}.csv").write_text(f"id\n{number}")
+    rows = data.read_csv(tmp_path).map(lambda row: row | slowly(row)).take_all()
+    assert [row["id"] for row in rows] == [*range(100)]
+    assert len({row["pid"] for row in rows}) > 1
+
+
+def test_reading_ahead_keeps_the_batches_of_a_function_that_reuses_its_array(table):
+    def fill(batch):
+        buffer = vars(np).setdefault("_test_buffer", np.zeros(1))  # as a library would own it
+        buffer[:] = batch["id"]
+        return {"id": buffer}
+
+    filled = table.limit(60).map_batches(fill, batch_size=1)
+    rows = filled.map_batches(lambda batch: slowly(batch) | {"id": batch["id"] + 1}, batch_size=1).take_all()
+    assert [row["id"] for row in rows] == [*range(1, 61)]
+
+
+class SlowAtTheEnd:
+    def __init__(self, bad_row=None):
+        self.bad_row = bad_row
+
+    def __call__(self, row):
+        if row["id"] == self.bad_row:
+            raise KeyError(row["id"])
+        return row | (slowly(row) if row["id"] >= 900 else {"pid": 0})
+
+
+def live_actors():
+    return [actor for actor in list_actors() if actor["state"] != "DEAD"]
+
+
+def test_idle_actors_help_a_busy_one_and_are_released():
+    rows = data.range(1000).map(SlowAtTheEnd, concurrency=3).take_all()
+    assert [row["id"] for row in rows] == [*range(1000)]
+    assert len({row["pid"] for row in rows[900:]}) > 1
+    until(lambda: not live_actors())
+
+
+def test_an_error_among_helping_actors_names_its_row():
+    with pytest.raises(KeyError) as caught:
+        data.range(1000).map(SlowAtTheEnd, fn_constructor_args=(960,), concurrency=3).take_all()
+    assert "at row 960 of" in str(caught.value.__notes__)
+    until(lambda: not live_actors())
+
+
+def test_a_call_may_wait_for_a_task_that_needs_all_cpus():
+    def nested(row):
+        return slowly(row) if row["id"] % 40 < 37 else zmesh.get(zmesh.remote(num_cpus=3)(slowly).remote(row))
+
+    assert len(data.range(40, override_num_blocks=1).map(nested).take_all()) == 40
+
+
 def test_a_limit_on_concurrency_holds(table):
     assert len(table.limit(20).map(slowly, concurrency=1).unique("pid")) == 1
 
 
-@pytest.mark.parametrize(("blocks", "limit"), [(1, 2), (2, 2), (1, 3)])
-def test_a_higher_limit_is_reached_and_holds(blocks, limit):
+@pytest.mark.parametrize(("blocks", "limit"), [(1, 2), (2, 2), (1, 3), (6, None)])
+def test_the_limit_or_the_number_of_cpus_is_reached_and_holds(blocks, limit):
     def timed(row):
         began = time.time()
         time.sleep(0.1 if row["id"] < 30 else 0.3)
         return {"began": began, "ended": time.time()}
 
     rows = data.range(60, override_num_blocks=blocks).map(timed, concurrency=limit).take_all()
-    assert max(sum(other["began"] <= row["began"] < other["ended"] for other in rows) for row in rows) == limit
+    most = max(sum(other["began"] <= row["began"] < other["ended"] for other in rows) for row in rows)
+    assert most == (limit or zmesh.cluster_resources()["CPU"])
 
 
 def test_a_helper_does_not_get_what_the_task_has_cached(table):
@@ -111,7 +170,12 @@ def rare_events():
     return lambda number: len(events) if number not in (60, 110, 140) else events.append(number) or -len(events)
 
 
-@pytest.mark.parametrize("create", [first_of_its_kind, random_draws, rare_events])
+def large_histogram():
+    counts = np.zeros(100_000)
+    return lambda number: np.add.at(counts, number % 7, 1) or counts[number % 7]
+
+
+@pytest.mark.parametrize("create", [first_of_its_kind, random_draws, rare_events, large_histogram])
 def test_a_function_with_state_has_its_serial_result(table, create):
     function = create()
     rows = table.map(lambda row: time.sleep(0.03) or {"value": function(row["id"])}).take_all()

@@ -4,6 +4,7 @@ To try other seeds: `ZMESH_SEEDS=100:2000 pytest tests/data/test_shared_calls.py
 """
 
 import contextlib
+import itertools
 import os
 import random
 import threading
@@ -19,10 +20,11 @@ import numpy as np  # noqa: E402
 import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
+from zmesh.data._engine import chain  # noqa: E402
 from zmesh.data._engine.execution import shared_calls  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 
-SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:40").split(":")))
+SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:72").split(":")))
 
 BITMAPS = {"flag": [False, True], "text": ["a", "longer", "b", None]}
 
@@ -49,7 +51,16 @@ def with_changed_object(row):
     return row
 
 
+def repeated(row):
+    for _ in range(300 if row["id"] == 40 else 1):
+        yield row
+
+
 STEPS = [
+    lambda ds: ds.flat_map(repeated),
+    lambda ds: ds.map(lambda row: {**row, "growing": "x" * (row["id"] > 30) * 500}),
+    lambda ds: ds.select_columns(["id", "key"]).map_batches(lambda batch: batch, batch_size=1),
+    lambda ds: ds.map_batches(lambda batch: {**batch, "rows": [len(batch["id"])] * len(batch["id"])}).map(dict),
     lambda ds: ds.map(lambda row: row),
     lambda ds: ds.map(mutated),
     lambda ds: ds.map(lambda row: {**row, "seen": set()}).map(with_changed_object),
@@ -79,20 +90,26 @@ def always_helped(rng, moved):
     """Move every call that can move. The helpers are this process, but get and return pickles."""
 
     class Helpers:
+        def capacity(self):
+            return None
+
         def __init__(self, steps):
             self.steps = steps
 
         def submit(self, chunk, task):
             moved.append(chunk)
-            memory = shared_calls.StepMemory(self.steps[chunk.step])
+            memory = shared_calls.memories_of(self.steps)[chunk.step]
             return zmesh.put(zmesh.get(zmesh.put(chunk)).run(self.steps, memory, is_helper=True)), None
 
-    def create_sharer(sharer, steps, index, task, _, memory, create=shared_calls.Sharer.__init__):
-        memory.first_call_s = 0.0
-        create(sharer, steps, index, task, lambda: Helpers(steps), memory)
+    def create_sharer(sharer, steps, index, task, _, memories, reads_ahead, create=shared_calls.Sharer.__init__):
+        memories[index].first_call_s = 0.0
+        create(sharer, steps, index, task, lambda: Helpers(steps), memories, reads_ahead)
         sharer._call_s = 1e-4
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shared_calls.internal, "keeping_cpu", contextlib.nullcontext)
+        patch.setattr(shared_calls, "WINDOW_CHUNKS", rng.choice([2, 1000]))
+        patch.setattr(chain, "READ_AHEAD_MARGIN", rng.choice([0.01, 1, 8]))
         patch.setattr(RunSettings, "may_use_idle_workers", True)
         patch.setattr(shared_calls.Sharer, "_is_slow", lambda *_: rng.random() < 0.9)
         patch.setattr(shared_calls, "SAMPLE_S", rng.choice([0.0, 1e-4, 1e-3]))
@@ -112,7 +129,7 @@ def outcome_of(dataset):
 @pytest.mark.usefixtures("two_cpus")
 @pytest.mark.expects_warnings("data.skipped_rows")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch):
+def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch, tmp_path):
     rng, moved = random.Random(seed), []
     count = rng.choice([60, 400])
     columns = {"id": pa.array(range(count)), "key": pa.array([rng.randrange(20) for _ in range(count)])}
@@ -123,10 +140,15 @@ def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch):
     tables = random_slices(rng, pa.table(columns), 2)
     steps = [*rng.sample(STEPS, rng.randrange(3)), STEPS[seed % (len(STEPS) - 1)]]
     if rng.random() < 0.7:
-        monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 8 * count)
+        monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", rng.choice([8, 50, 400]) * count)
+    if has_files := rng.random() < 0.5:
+        cuts = sorted({0, count, *rng.sample(range(rng.choice([30, count])), 25)})
+        for start, end in itertools.pairwise(cuts):
+            rows = (f"{number},{columns['key'][number]}" for number in range(start, end))
+            (tmp_path / f"{start:03}.csv").write_text("\n".join(["id,key", *rows]))
 
     def build():
-        dataset = data.from_arrow(tables)
+        dataset = data.read_csv(tmp_path) if has_files else data.from_arrow(tables)
         for step in steps:
             dataset = step(dataset)
         return dataset

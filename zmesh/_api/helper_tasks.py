@@ -1,11 +1,14 @@
-"""Lets a running task offer parts of its work to idle workers, as further calls of its own function."""
+"""Lets a running task offer parts of its work to idle workers."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from zmesh._core.records import QUEUED, StoredBlob
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import task_errors
+from zmesh._wire.messages import PENDING
 
 PRIORITY = -1000  # any other task gets a free worker first
 
@@ -36,6 +39,10 @@ class HelperTasks:
             self._spec.stored_blob = None if is_inline else StoredBlob(own.blob[0], tuple(own.blob[1:]), None)
         self._session = session
 
+    def capacity(self) -> int | None:
+        """Return None, because any number of calls can be offered."""
+        return None
+
     def submit(self, *args: Any) -> Any:
         """Offer a call, and return its refs."""
         return self._session.tasks.submit(self._spec, args, {})
@@ -48,6 +55,34 @@ class HelperTasks:
             if is_queued := task is not None and task.state is QUEUED:
                 core.unresolved.cancel(task, now)
         return is_queued
+
+
+class Promise:
+    """A ref whose value its owner provides later, as a message to a running call. It must be resolved exactly once."""
+
+    def __init__(self) -> None:
+        session: Any = get_current()
+        with session.reactor.lock:
+            self.ref: ObjectRef[Any] = ObjectRef(session.core.references.put(PENDING, None, []), session)
+        self._session = session
+
+    def resolve(self, value: Any) -> None:
+        """Give the ref its value, which may contain refs and actor handles."""
+        status, packed, inside, _ = self._session.values.pack(value, "a message to a running call")
+        with self._session.reactor.turn():
+            self._session.core.references.nest(self.ref._entry, inside)
+            self._session.core.references.give_value(self.ref._entry, status, packed)
+
+
+@contextmanager
+def keeping_cpu() -> Iterator[None]:
+    """Do not lend the running task's CPU in the waits of this block. It would be oversubscribed once they end."""
+    session: Any = get_current()
+    session.core.blocking.keeps_cpu = True
+    try:
+        yield
+    finally:
+        session.core.blocking.keeps_cpu = False
 
 
 def unpack_error(packed: bytes) -> BaseException:

@@ -18,6 +18,8 @@ from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
 from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
 from zmesh._api.helper_tasks import HelperTasks as HelperTasks
+from zmesh._api.helper_tasks import Promise as Promise
+from zmesh._api.helper_tasks import keeping_cpu as keeping_cpu
 from zmesh._api.helper_tasks import unpack_error as unpack_error
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate

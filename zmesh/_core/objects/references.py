@@ -193,10 +193,14 @@ class References:
             entry.need_share().call_site = call_site
             self.catalog.add(entry, None)
         if inside:
-            for inner in inside:
-                inner.refs += 1
-            entry.need_share().inside = list(inside)
+            self.nest(entry, inside)
         return entry
+
+    def nest(self, entry: Entry, inside: list[Entry]) -> None:
+        """Keep the references in an owned object's value until that object is freed."""
+        for inner in inside:
+            inner.refs += 1
+        entry.need_share().inside = list(inside)
 
     def oid(self, entry: Entry) -> ObjectID:
         """Return the ObjectID of an owned or borrowed object."""

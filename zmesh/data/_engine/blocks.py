@@ -263,13 +263,18 @@ def compact(table: Table) -> Table:
     size = allocators.size_of(table)
     if table.get_total_buffer_size() <= 1.1 * size + 4096 and chunks <= CHUNKS_MAX:
         return table
+    return copy(table, size)
+
+
+def copy(table: Table, size: int) -> Table:
+    """Return a copy of a table of this size, with one chunk for each column."""
     # `concat_arrays` does not copy a single array, so an empty one is appended.
     pool = allocators.pool_for(size)
     columns = [
         pa.concat_arrays([*column.chunks, column.chunk(0)[:0]], pool) if column.num_chunks else column
         for column in table
     ]
-    return pa.table(columns, schema=table.schema)
+    return pa.table(columns, schema=table.schema) if columns else table
 
 
 def short_repr(row: Any) -> str:

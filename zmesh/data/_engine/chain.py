@@ -24,6 +24,7 @@ from zmesh.data._engine import allocators, blocks, kernels
 from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.execution import missing_columns
+from zmesh.data._engine.execution.read_ahead import BARRIER, MispredictionError, fenced, is_reading_ahead
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.steps import (
@@ -43,6 +44,7 @@ from zmesh.data._engine.task_context import (
 )
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
+READ_AHEAD_MARGIN = 8  # a slice is fed early only if the output of each row could be this many times larger
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
 
 
@@ -101,8 +103,10 @@ class _ChainInput:
         self._may_stop = has_udf or task.reads
         self._may_slice = has_udf and bool(batch_size) and not (first_step is not None and first_step.gathers)
         # Where a block ends must not depend on which batches a helper has computed; see shared_calls.py.
-        has_helpers = any(isinstance(step, BatchStep) and step.may_share_calls for step in steps)
+        has_helpers = any(step.shares_batches for step in steps)
         self._size_of = allocators.copied_size_of if has_helpers else allocators.size_of
+        self._row_bytes = 0.0  # the output for each input row, when no input was last pending
+        self._predicted_bytes_max = math.inf  # up to this output, the slices that were fed early are the right ones
         self.output_bytes = 0
         self.rest: int | None = None
 
@@ -114,6 +118,7 @@ class _ChainInput:
             if skip_rows and skip_rows >= len(table):
                 skip_rows -= len(table)
                 continue
+            yield from self._barriers(fed_rows, 0)
             if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._stop_at_bytes:
                 self.rest = self._start + fed_rows
                 return
@@ -124,13 +129,26 @@ class _ChainInput:
                 yield remaining
                 continue
             while len(remaining):
+                grown_rows = self._whole_batches(slice_rows * GROWTH)
+                yield from self._barriers(fed_rows, min(grown_rows, len(remaining)))
                 if self.output_bytes >= self._stop_at_bytes:
                     self.rest = self._start + fed_rows
                     return
-                slice_rows = self._next_slice_rows(slice_rows, fed_rows)
+                slice_rows = grown_rows if is_reading_ahead() else self._next_slice_rows(slice_rows, fed_rows)
                 yield remaining.slice(0, slice_rows)
                 fed_rows += min(slice_rows, len(remaining))
                 remaining = remaining.slice(slice_rows)
+
+    def _barriers(self, fed_rows: int, rows: int) -> Iterator[Any]:
+        """Hold up a step that reads ahead, unless its pending output is too small to affect the next `rows` rows."""
+        while is_reading_ahead():
+            bytes_max = min(self._predicted_bytes_max, self._block_bytes * fed_rows / max(1, fed_rows + rows))
+            if 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max:
+                self._predicted_bytes_max = bytes_max
+                return
+            yield BARRIER
+        self._row_bytes = (self.output_bytes + 1) / fed_rows if fed_rows else 0.0
+        self._predicted_bytes_max = math.inf
 
     def gathered(self, tables: Iterable[Table | Frame]) -> Iterator[Any]:
         """Yield all rows as one table, or as block-sized tables if that would be too large. Update `output_bytes`."""
@@ -141,12 +159,15 @@ class _ChainInput:
                 buffered.append(_BufferedTable(part, part_bytes, last_file()))
                 total_bytes, buffered_bytes = total_bytes + part_bytes, buffered_bytes + part_bytes
                 self.output_bytes = max(self.output_bytes, total_bytes)
+                if self.output_bytes >= self._predicted_bytes_max:
+                    raise MispredictionError
                 while buffered_bytes > self._max_bytes and len(buffered) > 1:
                     ends = list(itertools.accumulate(entry.bytes for entry in buffered))
                     count = max(1, bisect.bisect_right(ends, self._block_bytes))
                     buffered_bytes -= ends[count - 1]
                     yield _pop_concatenated(buffered, count)
         table = part = None  # release the memory before the next steps run
+        self._predicted_bytes_max = math.inf
         yield _pop_concatenated(buffered, len(buffered))
 
     def _split_if_large(self, table: Table | Frame) -> Iterator[tuple[Any, int]]:
@@ -171,8 +192,10 @@ class _ChainInput:
             if self.output_bytes
             else slice_rows * GROWTH
         )
-        slice_rows = max(min(slice_rows * GROWTH, fitting, SLICE_ROWS_MAX), 1)
-        return -(-slice_rows // self._batch_rows) * self._batch_rows
+        return self._whole_batches(min(slice_rows * GROWTH, fitting))
+
+    def _whole_batches(self, rows: int) -> int:
+        return -(-max(min(rows, SLICE_ROWS_MAX), 1) // self._batch_rows) * self._batch_rows
 
 
 def _pop_concatenated(buffered: deque[_BufferedTable], count: int) -> Any:
@@ -245,6 +268,8 @@ def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, 
         if step.fills:
             stream = missing_columns.fill(computed(stream), step, number)
         stream = step.run(stream, task)
+        if step.gathers or is_uneven or task.has_batches or (step.is_udf and not step.may_share_calls):
+            stream = fenced(stream)  # these would not pass on a barrier
         task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
     stream = map(kernels.as_table, computed(stream))
     if steps and steps[-1].whole:

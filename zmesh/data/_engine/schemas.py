@@ -336,12 +336,14 @@ def rebatch(
     drop_last: bool = False,
     origin: Callable[[], str] = str,
     splits: bool = True,
+    marker: Table | None = None,
 ) -> Iterator[Table]:
     """Yield tables of `size` rows; the last may be smaller. None yields one table, and PER_TABLE the input tables.
 
     Args:
         origin: Returns the source of the most recent table, for error messages.
         splits: If False, the batches that one input table completes are yielded as one table.
+        marker: A table that is passed on at once.
     """
     if size == PER_TABLE:
         yield from tables
@@ -350,6 +352,9 @@ def rebatch(
     origins: list[str] = []
     count = 0
     for table in tables:
+        if table is marker:
+            yield table
+            continue
         buffered.append(table)
         origins.append(origin())
         count += len(table)

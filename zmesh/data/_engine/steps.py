@@ -18,7 +18,8 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
 from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput
-from zmesh.data._engine.execution.shared_calls import Outcome, outcomes_of, sharer_of
+from zmesh.data._engine.execution.read_ahead import BARRIER
+from zmesh.data._engine.execution.shared_calls import Outcome, collect, sharer_of, with_outcomes
 from zmesh.data._engine.lazy_modules import asyncio
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.schemas import rebatch
@@ -116,6 +117,11 @@ class Step:
         return False
 
     @property
+    def shares_batches(self) -> bool:
+        """Whether helpers may compute its batches, which then are copies instead of views of the function's arrays."""
+        return isinstance(self, BatchStep) and self.may_share_calls
+
+    @property
     def makes_columns(self) -> bool:
         """Whether a user function decides which columns there are."""
         return self.is_udf
@@ -168,9 +174,8 @@ class UdfStep(Step):
 
     @property
     def may_share_calls(self) -> bool:
-        """See `Step`. A generator's output is not shared, because it may exceed the memory."""
-        callables = self.function, type(self.function).__call__
-        return not (self._is_async or any(map(inspect.isgeneratorfunction, callables)))
+        """See `Step`."""
+        return not self._is_async
 
     def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
         """See `Step`."""
@@ -267,11 +272,14 @@ class BatchStep(UdfStep):
     def _apply_to_runs(self, runs: Iterable[Any], task: TaskContext) -> Iterator[Table]:
         """Yield the results for groups. A run is converted at once for as long as all results can be concatenated."""
         is_regular = None  # the first group decides
-        for run in runs:
-            done, outcomes = 0, outcomes_of(self, _as_run(run))
-            if is_regular and isinstance(run, GroupRun) and run.converts_at_once:
+        for run, outcomes in with_outcomes(self, map(_as_run, runs)):
+            if run is BARRIER:
+                yield BARRIER
+                continue
+            done = 0
+            if is_regular and run.count and run.converts_at_once:
                 done, is_regular = yield from self._apply_to_run(run, outcomes, task)
-            for outcome, group in zip(outcomes, _groups_of(run, done), strict=True):
+            for outcome, group in zip(outcomes, run.tables(done), strict=True):
                 source = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
                 original = dict(source.batch)  # the function may add and remove columns
                 try:
@@ -299,6 +307,8 @@ class BatchStep(UdfStep):
                 if (outcome := next(outcomes)) is None:
                     result = self.function(dict(batch), *self.args, **self.kwargs)  # a copy, as it may be modified
                     layout = layout_of(result, batch)
+                elif outcome.error is not None and not outcome.values:
+                    yield from outcome.replay()  # it raises
                 else:
                     layout, result = outcome.details
                 if buffered and (layout != buffered_layout or rows >= ROWS_MAX):
@@ -327,7 +337,7 @@ class BatchStep(UdfStep):
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield the tables that the function returns."""
         if self.size and sharer_of(self) is not None:
-            wholes = rebatch(tables, self.size, origin=last_file, splits=False)
+            wholes = rebatch(tables, self.size, origin=last_file, splits=False, marker=BARRIER)
             yield from self._apply_with_help((_as_run(table, self.size) for table in wholes), task)
             return
         inputs: deque[BatchInput] = deque()
@@ -359,8 +369,11 @@ class BatchStep(UdfStep):
     def _apply_with_help(self, runs: Iterable[GroupRun], task: TaskContext) -> Iterator[Table]:
         """Like `apply`, for batches that are known in advance."""
         row = task.start
-        for run in runs:
-            for outcome, (start, end) in zip(outcomes_of(self, run), itertools.pairwise(run.places), strict=True):
+        for run, outcomes in with_outcomes(self, runs):
+            if run is BARRIER:
+                yield BARRIER
+                continue
+            for outcome, (start, end) in zip(outcomes, itertools.pairwise(run.places), strict=True):
                 source = self._input(run.table.slice(start, end - start), task) if outcome is None else None
                 try:
                     if source is not None:
@@ -380,7 +393,8 @@ class BatchStep(UdfStep):
                 result = self.function(source.batch, *self.args, **self.kwargs)
                 if original is not None and (layout := layout_of(result, original)) is not None:
                     outcome = Outcome([], (layout, {name: values.copy() for name, values in result.items()}))
-                outcome.values.extend(map(blocks.compact, self._tables(source, result)))
+                tables = (blocks.copy(table, size_of(table)) for table in self._tables(source, result))
+                collect(outcome.values, tables, result, task)
             except Exception as error:
                 outcome = Outcome(outcome.values, (None, None), error)
             yield outcome
@@ -388,14 +402,14 @@ class BatchStep(UdfStep):
 
 def _as_run(table: GroupRun | Table, size: int = 0) -> GroupRun:
     """Return a table as a run of batches of this size, by default of one."""
-    if isinstance(table, GroupRun):
+    if isinstance(table, GroupRun) or table is BARRIER:
         return table
     step = size or max(1, len(table))
     return GroupRun(table, range(0, len(table) + 1, step) if len(table) % step == 0 else (0, len(table)))
 
 
-def _groups_of(run: GroupRun | Table, first: int = 0) -> list[Table]:
-    return run.tables(first) if isinstance(run, GroupRun) else [run] * bool(len(run))
+def _groups_of(run: GroupRun | Table) -> list[Table]:
+    return run.tables() if isinstance(run, GroupRun) else [run] * bool(len(run))
 
 
 def is_callable_class(function: Any) -> bool:
@@ -437,9 +451,12 @@ class RowStep(UdfStep):
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield one table for each input table, or several if the output is large."""
         row = task.start
-        for table in tables:
-            source = RowInput(table)
-            outputs = self._outputs(self._calls(table, source), task, row)
+        for run, outcomes in with_outcomes(self, (_as_run(table, 1) for table in tables)):
+            if run is BARRIER:
+                yield BARRIER
+                continue
+            source = RowInput(table := run.table)
+            outputs = self._outputs(self._calls(source, outcomes), task, row)
             row += len(table)
             if self.kind == FILTER:
                 kept = [bool(output) for output in outputs]
@@ -465,13 +482,13 @@ class RowStep(UdfStep):
         if buffered:
             yield source.to_table(buffered, self.name)
 
-    def _calls(self, table: Table, source: RowInput) -> Iterator[tuple[Any, Callable[[], Any]]]:
+    def _calls(self, source: RowInput, outcomes: Iterator[Outcome | None]) -> Iterator[tuple[Any, Callable[[], Any]]]:
         """Like `invocations`, but other workers may have made some of the calls."""
-        if (sharer := sharer_of(self)) is None:
+        if sharer_of(self) is None:
             yield from self.invocations(source.rows)
             return
         function, args, kwargs = self.function, self.args, self.kwargs
-        for outcome, row in zip(sharer.each(_as_run(table, 1)), source.rows, strict=True):
+        for outcome, row in zip(outcomes, source.rows, strict=True):
             yield (
                 row,
                 partial(function, row, *args, **kwargs)
@@ -490,7 +507,9 @@ class RowStep(UdfStep):
             cells, values, error = dict(row), list[Any](), None
             try:
                 result = self.function(row, *self.args, **self.kwargs)
-                values.extend(map(_copied, _checked_rows(result) if self.kind == FLAT_MAP else [result]))
+                collect(
+                    values, map(_copied, _checked_rows(result) if self.kind == FLAT_MAP else [result]), result, task
+                )
             except Exception as raised:
                 error = raised
             values = [*map(bool, values)] if self.kind == FILTER else values

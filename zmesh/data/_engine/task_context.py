@@ -1,6 +1,7 @@
 """What a running task knows about its input, and the diagnostics that it collects for the driver."""
 
 import threading
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -72,6 +73,7 @@ class Diagnostics:
         warnings: (name, message) pairs.
         divisions: See `record_division`.
         files: The files that have been read, in order.
+        file: The path of the file whose rows are being processed.
         rows: The number of rows read.
         columns: See `missing_columns`.
         fallbacks: {step: why it has not run in polars}.
@@ -81,6 +83,7 @@ class Diagnostics:
     warnings: list[tuple[str, str]] = field(default_factory=list)
     divisions: set[tuple[int, str, bool]] = field(default_factory=set)
     files: list[FileStart] = field(default_factory=list)
+    file: str = ""
     rows: int = 0
     columns: ColumnReports = field(default_factory=dict)
     fallbacks: dict[str, str] = field(default_factory=dict)
@@ -98,6 +101,32 @@ def collect_diagnostics() -> Iterator[Diagnostics]:
         yield _local.notes
     finally:
         _local.notes = outer
+
+
+class DiagnosticsQueue:
+    """Holds back the skipped rows and the current file of inputs that are read ahead, until their turn comes."""
+
+    def __init__(self) -> None:
+        self._notes: Diagnostics = _local.notes
+        self._queue = deque[tuple[str, list[tuple[int | None, SkippedRecord]]]]()
+
+    @contextmanager
+    def postponing(self) -> Iterator[None]:
+        """Queue what this block records."""
+        notes = self._notes
+        current = notes.file, notes.skipped
+        notes.file, notes.skipped = self._queue[-1][0] if self._queue else notes.file, []
+        try:
+            yield
+        finally:
+            self._queue.append((notes.file, notes.skipped))
+            notes.file, notes.skipped = current
+
+    def release(self) -> None:
+        """Record the first entry of the queue, if it has one."""
+        if self._queue:
+            self._notes.file, skipped = self._queue.popleft()
+            self._notes.skipped += skipped[: SKIPPED_MAX - len(self._notes.skipped)]
 
 
 def is_collecting() -> bool:
@@ -149,6 +178,7 @@ def track_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[
     """
     diagnostics = getattr(_local, "notes", None) or Diagnostics()  # a program may call a `ReadTask` itself
     diagnostics.files.append(FileStart(diagnostics.rows, path, first))
+    diagnostics.file = path
     for table in tables:
         yield table
         diagnostics.rows += len(table)
@@ -159,12 +189,14 @@ def track_files(lengths: Iterable[tuple[str, int]]) -> None:
     diagnostics = _local.notes
     for path, rows in lengths:
         diagnostics.files.append(FileStart(diagnostics.rows, path, 0))
+        diagnostics.file = path
         diagnostics.rows += rows
 
 
 def last_file() -> str:
     """Return the path of the file that this thread read last, or ""."""
-    return _local.notes.files[-1].path if _local.notes.files else ""
+    path: str = _local.notes.file
+    return path
 
 
 def locate_row(row: int, task: TaskContext) -> tuple[str, int | None]:

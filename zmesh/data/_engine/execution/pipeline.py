@@ -188,6 +188,9 @@ class Pipeline:
                     scheduler.add(piece)
             assignment = scheduler.start()
             if assignment is None:
+                for worker, stage in zip(self._workers, scheduler.stages, strict=True):
+                    if stage.input_ended and not (stage.waiting or stage.continuations):
+                        worker.lend_idle()
                 return
             items = [Piece.of(item) if isinstance(item, Block) else item for item in assignment.items]
             parts, refs = pack_pieces(items)

@@ -82,8 +82,11 @@ class Stage:
     @property
     def calls_per_task(self) -> int:
         """The share of `calls_max` for a task that has just started. It never shrinks, so the shares stay within it."""
-        tasks = self.running + len(self.waiting) + len(self.continuations)
-        return self.calls_max and (max(1, self.calls_max // tasks) if self.input_ended else 1)
+        if not self.calls_max:
+            return 0
+        if not self.input_ended:
+            return 1
+        return max(1, self.calls_max // (self.running + len(self.waiting) + len(self.continuations)))
 
 
 class Scheduler:

@@ -8,6 +8,7 @@ Calls move only while they leave the function's variables unchanged. From the fi
 makes all calls itself, including later ones that were already made.
 """
 
+import bisect
 import functools
 import itertools
 import os
@@ -15,7 +16,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -26,6 +27,7 @@ from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
+from zmesh.data._engine.execution.read_ahead import BARRIER, MispredictionError, Window
 from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
 from zmesh.exceptions import SerializationError
 
@@ -34,7 +36,11 @@ OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls a
 # A call is worth moving if it takes longer than this, plus the time for its input and output at this rate.
 CALL_MIN_S, BYTES_PER_S = 0.0005, 10e6
 OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever workers have taken all
+OFFERS_MAX = 8  # for each CPU. Those after a long call stay unread until it ends
+WINDOW_CHUNKS = 32  # a step reads ahead until it has this many chunks for each CPU
 RECHECK_S = 0.25  # how soon a waiting task notices a chunk that is on offer again, because its helper has died
+# A waiting task lends its CPU only once its helpers are this late. Their calls may wait for tasks that need it.
+LEND_AFTER_S = 5.0
 
 _local = threading.local()
 
@@ -45,6 +51,7 @@ class Outcome(NamedTuple):
     values: list[Any]
     details: Any = None
     error: Any = None
+    is_abandoned: bool = False  # the task must make this call again
 
     def replay(self) -> Iterator[Any]:
         """Yield the values, and then raise the error."""
@@ -53,34 +60,55 @@ class Outcome(NamedTuple):
             raise internal.unpack_error(self.error) if type(self.error) is bytes else self.error
 
 
+class _TooLarge(BaseException):  # not an error of the call
+    pass
+
+
+def collect(values: list[Any], outputs: Iterable[Any], result: Any, task: TaskContext) -> None:
+    """Add a call's outputs to `values`. If its result is a generator of more than a block, the task must stream it."""
+    nbytes = 0
+    for value in outputs:
+        values.append(value)
+        if isinstance(result, Iterator) and (nbytes := nbytes + _size_of_value(value)) > task.max_bytes:
+            raise _TooLarge
+
+
 class StepMemory:
     """What a worker keeps about a step for all of its tasks. It is created before the first call."""
 
-    def __init__(self, step: Any) -> None:
-        self.state = internal.FunctionState(step.function, step.args, step.kwargs)
+    def __init__(self, *variables: Any) -> None:
+        self.state = internal.FunctionState(*variables)
         self.first_call_s: float | None = None
 
 
 def memories_of(steps: Sequence[Any]) -> dict[int, StepMemory]:
     """Return a new memory for each step whose calls may move, by its index."""
-    return {index: StepMemory(step) for index, step in enumerate(steps) if step.may_share_calls}
+    return {
+        index: StepMemory(step.function, step.args, step.kwargs)
+        for index, step in enumerate(steps)
+        if step.may_share_calls
+    }
 
 
 class Chunk(NamedTuple):
     """Consecutive calls of one step of a chain. Each "group" of `inputs` is the input of one call."""
 
     step: int
-    inputs: GroupRun
+    inputs: list[GroupRun]
     task: TaskContext
 
     def run(self, steps: Sequence[Any], memory: StepMemory, *, is_helper: bool) -> "Report":
         """Make calls until the chunk ends or overruns, or one fails."""
+        memory.state.extend()
         step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
         with collect_diagnostics() as diagnostics:
-            for outcome in step.outcomes(self.inputs, self.task):
-                outcomes.append(outcome)
-                if perf_counter() > began_s + OVERRUN_S or outcome.error is not None:
-                    break
+            try:
+                for outcome in (outcome for run in self.inputs for outcome in step.outcomes(run, self.task)):
+                    outcomes.append(outcome)
+                    if perf_counter() > began_s + OVERRUN_S or outcome.error is not None:
+                        break
+            except _TooLarge:
+                outcomes.append(Outcome([], is_abandoned=True))
         seconds, failure = perf_counter() - began_s, None
         if (error := outcomes[-1].error) is not None and is_helper:
             outcomes[-1] = outcomes[-1]._replace(error=internal.pack_error(error, step.name, os.getpid()))
@@ -109,6 +137,24 @@ def _size_of_value(value: Any) -> int:
     return nbytes if type(nbytes) is int else sys.getsizeof(value)
 
 
+class _Calls:
+    """The calls of consecutive runs, numbered from 0."""
+
+    def __init__(self, runs: list[GroupRun]) -> None:
+        self._runs = runs
+        *self._starts, self.count = itertools.accumulate((run.count for run in runs), initial=0)
+
+    @functools.cached_property
+    def input_bytes(self) -> float:
+        """The mean size of a call's input."""
+        return sum(size_of(run.table) for run in self._runs) / max(1, self.count)
+
+    def slice(self, start: int, stop: int) -> list[GroupRun]:
+        """Return the inputs of a range of calls."""
+        indices = range(bisect.bisect_right(self._starts, start) - 1, bisect.bisect_left(self._starts, stop))
+        return [self._runs[i].slice(max(0, start - self._starts[i]), stop - self._starts[i]) for i in indices]
+
+
 @dataclass(slots=True, eq=False)
 class _Offer:
     start: int
@@ -127,17 +173,19 @@ class Sharer:
         index: int,
         task: TaskContext,
         helpers: Callable[[], Any],
-        memory: StepMemory,
+        memories: dict[int, StepMemory],
+        reads_ahead: bool,
     ) -> None:
-        self._memory = memory
+        self._memories, self._memory, self._reads_ahead = memories, memories[index], reads_ahead
         self._genuine: set[tuple[str, str]] = set()  # the failures of helpers that have recurred here
         self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
         self._offers_max = 0
-        self._is_off = task.calls_max == 1
+        self._is_off, self._needs_sample = task.calls_max == 1, False
         # The current sample. The first call is left out, because it may load a model that helpers would load again.
         self._calls, self._sample_bytes, self._began_s, self._paused_s = -1, 0, 0.0, 0.0
         self._due_s = 0.0
+        self._progressed_s = 0.0  # when a chunk was last offered or finished
 
     def outputs(self, tables: Iterable[Any]) -> Iterator[Any]:
         """Pass on the step's output. The time that later steps take does not count."""
@@ -152,18 +200,56 @@ class Sharer:
         self._paused_s += seconds
         self._due_s += seconds
 
-    def each(self, run: GroupRun) -> Iterator[Outcome | None]:
-        """Yield an outcome for each call, or None if the caller is to make that call before asking for the next."""
+    def with_outcomes(self, runs: Iterator[GroupRun]) -> Iterator[tuple[GroupRun, Iterator[Outcome | None]]]:
+        """Yield each run with the outcomes of its calls. For None, the caller makes that call before it goes on."""
+        for first in runs:
+            calls = _Calls([] if first is BARRIER else [first])
+            if not (calls.count and self._may_offer(calls) and self._may_read_ahead()):
+                yield first, self._each(calls)
+                continue
+            calls_max = WINDOW_CHUNKS * self._workers() * self._chunk_calls()
+            window = Window(first, runs, calls_max, self._task.block_bytes, self._kept)
+            outcomes = self._each(_Calls(window.runs))
+            for run in window:
+                yield run, itertools.islice(outcomes, run.count)
+            next(outcomes, None)  # it ends the sample
+
+    def _may_read_ahead(self) -> bool:
+        """Reading ahead changes the order of the calls of different steps, and may make the task start again."""
+        self._reads_ahead = self._reads_ahead and not any(
+            memory.state.has_changed() for memory in self._memories.values()
+        )
+        return self._reads_ahead and self._is_stateless()
+
+    def _kept(self, run: GroupRun) -> GroupRun:
+        """Copy the output of an earlier function, which may reuse its arrays."""
+        if not any(self._steps[index].shares_batches for index in range(self._index)):
+            return run
+        return GroupRun(blocks.copy(run.table, size_of(run.table)), run.places)
+
+    def _workers(self) -> int:
+        return int(self._helpers().capacity() or sum(internal.node_cpus().values()))
+
+    def _chunk_calls(self) -> int:
+        return max(1, int(SAMPLE_S / max(self._call_s, 1e-6)))
+
+    def _is_stateless(self) -> bool:
+        """Return whether calls have left all variables unchanged. One that is newly watched needs another sample."""
+        self._is_off = self._memory.state.has_changed()
+        self._needs_sample = self._needs_sample or self._memory.state.extend()
+        return not (self._is_off or self._needs_sample)
+
+    def _each(self, calls: _Calls) -> Iterator[Outcome | None]:
         self._skip(perf_counter() - self._paused_s)
-        count, done = len(run.places) - 1, 0
+        count, done = calls.count, 0
         while done < count:
             # A helper's first call may take as long as the first in this process did.
             saved_s = (count - done - 1) * self._call_s
-            if saved_s > max(0.0, (self._memory.first_call_s or 0.0) - self._call_s) and self._may_offer(run):
-                self._is_off = self._memory.state.has_changed()
-                for outcome in self._share(run, done):
+            is_worthwhile = saved_s > max(0.0, (self._memory.first_call_s or 0.0) - self._call_s)
+            if is_worthwhile and self._may_offer(calls) and self._is_stateless():
+                for outcome in self._share(calls, done):
                     done += 1
-                    yield outcome
+                    yield None if outcome.is_abandoned else outcome
                 self._begin_sample()
                 continue
             first = done
@@ -177,6 +263,7 @@ class Sharer:
     def _count(self, calls: int) -> None:
         self._calls += calls
         if (now := perf_counter()) > self._due_s:
+            self._needs_sample = False
             if self._calls:
                 self._call_s = (now - self._began_s) / self._calls
                 self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
@@ -188,26 +275,25 @@ class Sharer:
         self._calls, self._sample_bytes, self._began_s = 0, 0, perf_counter()
         self._due_s = self._began_s + SAMPLE_S
 
-    def _may_offer(self, run: GroupRun) -> bool:
-        return not self._is_off and self._is_slow(run)
+    def _may_offer(self, calls: _Calls) -> bool:
+        return not self._is_off and self._is_slow(calls) and self._helpers().capacity() != 0
 
-    def _is_slow(self, run: GroupRun) -> bool:
+    def _is_slow(self, calls: _Calls) -> bool:
         if self._call_s < CALL_MIN_S or self._output_bytes > self._task.block_bytes:
             return False
-        nbytes = size_of(run.table) / (len(run.places) - 1) + self._output_bytes
+        nbytes = calls.input_bytes + self._output_bytes
         return self._call_s >= CALL_MIN_S + nbytes / BYTES_PER_S
 
-    def _share(self, run: GroupRun, first: int) -> Iterator[Outcome]:
+    def _share(self, calls: _Calls, first: int) -> Iterator[Outcome]:
         """Yield the outcomes from call `first` on, until the end or until the calls are no longer slow."""
-        count, offered, offers = len(run.places) - 1, first, deque[_Offer]()
-        cpus = int(sum(internal.node_cpus().values()))
-        self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * cpus)
+        count, offered, offers = calls.count, first, deque[_Offer]()
+        self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * self._workers())
         try:
             while True:
-                while offered < count and len(offers) < self._offers_allowed() and self._may_offer(run):
+                while offered < count and len(offers) < self._offers_allowed() and self._may_offer(calls):
                     offers.append(self._offer(offered, count))
                     offered = offers[-1].stop
-                self._submit(run, offers)
+                self._submit(calls, offers)
                 if not offers:
                     return
                 if (outcomes := offers[0].outcomes) is not None:
@@ -216,16 +302,16 @@ class Sharer:
                     continue
                 by_ref = {offer.ref: offer for offer in offers if offer.ref is not None}
                 if offers[0].ref is None and self._is_off:
-                    report = self._run_here(run, done := offers[0])
-                elif ready := api.wait([*by_ref], timeout=0, fetch_local=False)[0]:
-                    report = self._receive(run, done := by_ref[ready[0]])
-                elif own := next(filter(self._helpers().take_back, by_ref), None):
-                    report = self._run_here(run, done := by_ref[own])
-                elif offered < count and self._offers_max < 2 * cpus:
+                    report = self._run_here(calls, done := offers[0])
+                elif ready := self._wait([*by_ref], 0):
+                    report = self._receive(calls, done := by_ref[ready[0]])
+                elif own := self._take_back(offers):
+                    report = self._run_here(calls, done := own)
+                elif offered < count and self._offers_max < OFFERS_MAX * self._workers():
                     self._offers_max *= 2
                     continue
                 else:
-                    api.wait([*by_ref], timeout=RECHECK_S, fetch_local=False)
+                    self._wait([*by_ref], RECHECK_S)
                     continue
                 self._record(done, report)
                 if report.has_changed_state:
@@ -235,6 +321,21 @@ class Sharer:
                     self._offer_remainder(offers, done)
         finally:
             _withdraw(offers)
+
+    def _take_back(self, offers: deque[_Offer]) -> _Offer | None:
+        """Return the first offer that no helper has, unless its calls would exceed the limit on concurrency."""
+        for offer in offers:
+            if offer.ref is not None:
+                if self._helpers().take_back(offer.ref):
+                    return offer
+            elif offer.outcomes is None and not (self._task.calls_max or self._is_off):
+                return offer
+        return None
+
+    def _wait(self, refs: list[Any], timeout: float) -> list[Any]:
+        is_late = timeout and perf_counter() > self._progressed_s + 2 * self._call_s + LEND_AFTER_S
+        with nullcontext() if is_late else internal.keeping_cpu():
+            return api.wait(refs, timeout=timeout, fetch_local=False)[0] if refs else []
 
     def _offers_allowed(self) -> float:
         """Return how many chunks may be unread. Their output is outside the execution's memory budget."""
@@ -252,51 +353,55 @@ class Sharer:
                 offers.insert(position, offer := self._offer(start, stop))
                 start = offer.stop
 
-    def _chunk(self, run: GroupRun, offer: _Offer) -> Chunk:
-        places = run.places[offer.start : offer.stop + 1]
-        table = run.table.slice(places[0], places[-1] - places[0])
-        return Chunk(self._index, GroupRun(table, [place - places[0] for place in places]), self._task)
+    def _chunk(self, calls: _Calls, offer: _Offer) -> Chunk:
+        return Chunk(self._index, calls.slice(offer.start, offer.stop), self._task)
 
     def _offer(self, start: int, stop: int) -> _Offer:
-        return _Offer(start, min(stop, start + max(1, int(SAMPLE_S / max(self._call_s, 1e-6)))))
+        return _Offer(start, min(stop, start + self._chunk_calls()))
 
-    def _submit(self, run: GroupRun, offers: deque[_Offer]) -> None:
+    def _submit(self, calls: _Calls, offers: deque[_Offer]) -> None:
         """Make further offers available to helpers, as many as may run at once."""
         waiting = [offer for offer in offers if offer.ref is None and offer.outcomes is None and not self._is_off]
-        if self._task.calls_max:
-            del waiting[self._task.calls_max - sum(offer.ref is not None for offer in offers) :]
+        if capacity := self._helpers().capacity():
+            del waiting[:1]  # actors give nothing back, so one is left for this process
+        if limit := capacity or self._task.calls_max:
+            del waiting[limit - sum(offer.ref is not None for offer in offers) :]
         for offer in waiting:
-            chunk = self._chunk(run, offer)
-            inputs = GroupRun(blocks.compact(chunk.inputs.table), chunk.inputs.places)
+            chunk = self._chunk(calls, offer)
+            inputs = [GroupRun(blocks.compact(run.table), run.places) for run in chunk.inputs]
             offer.ref, _ = self._helpers().submit(chunk._replace(inputs=inputs), self._task)
+            self._progressed_s = perf_counter()
 
-    def _run_here(self, run: GroupRun, offer: _Offer) -> Report:
-        report = self._chunk(run, offer).run(self._steps, self._memory, is_helper=False)
+    def _run_here(self, calls: _Calls, offer: _Offer) -> Report:
+        report = self._chunk(calls, offer).run(self._steps, self._memory, is_helper=False)
         offer.is_final = report.has_changed_state
         return report
 
-    def _receive(self, run: GroupRun, offer: _Offer) -> Report:
+    def _receive(self, calls: _Calls, offer: _Offer) -> Report:
         try:
-            report: Report = api.get(offer.ref)
+            with internal.keeping_cpu():
+                report: Report = api.get(offer.ref)
         except SerializationError:  # the function returns something that can be converted, but not pickled
             self._is_off = True
-            return self._run_here(run, offer)
+            return self._run_here(calls, offer)
         if report.has_changed_state:
             return report
         # Another host may lack a file or package. Its errors are repeated here, until one has proved genuine.
         if report.failure and report.failure[0] != internal.node_info().id and report.failure not in self._genuine:
             index = offer.start + len(report.outcomes) - 1
-            repeated = self._run_here(run, _Offer(index, index + 1))
+            repeated = self._run_here(calls, _Offer(index, index + 1))
             self._genuine |= set() if repeated.outcomes[0].error is None else {report.failure}
             report.outcomes[-1:], report.warnings[:] = repeated.outcomes, report.warnings + repeated.warnings
         return report
 
     def _record(self, offer: _Offer, report: Report) -> None:
-        offer.ref, offer.outcomes = None, report.outcomes
+        offer.ref, offer.outcomes, self._progressed_s = None, report.outcomes, perf_counter()
         if report.outcomes[-1].error is None and report.failure is None:  # a failure may be quick
             self._call_s, self._output_bytes = (
                 total / len(report.outcomes) for total in (report.seconds, report.nbytes)
             )
+        if report.outcomes[-1].is_abandoned:
+            self._output_bytes = self._task.max_bytes + 1
         for warning in report.warnings:
             record_warning(*warning)
 
@@ -309,16 +414,24 @@ def _withdraw(offers: Iterable[_Offer]) -> None:
         offer.ref = offer.outcomes = None
 
 
-@contextmanager
-def sharing_calls(
-    steps: Sequence[Any], task: TaskContext, max_retries: int, memories: dict[int, StepMemory]
-) -> Iterator[None]:
-    """Within this block, the user functions among the steps of the running task may get help."""
-    helpers = functools.cache(lambda: internal.HelperTasks(max_retries))
-    outer = getattr(_local, "sharers", {})
-    _local.sharers = {id(steps[i]): Sharer(steps, i, task, helpers, memory) for i, memory in memories.items()}
+def run_with_help(
+    run: Callable[[], Any],
+    steps: Sequence[Any],
+    task: TaskContext,
+    create_helpers: Callable[[], Any],
+    memories: dict[int, StepMemory],
+) -> Any:
+    """Call `run`, which loads a piece and runs the steps over it, while their user functions may get help."""
+    helpers, outer = functools.cache(create_helpers), getattr(_local, "sharers", {})
+
+    def attempt(reads_ahead: bool) -> Any:
+        _local.sharers = {id(steps[i]): Sharer(steps, i, task, helpers, memories, reads_ahead) for i in memories}
+        return run()
+
     try:
-        yield
+        with suppress(MispredictionError):
+            return attempt(reads_ahead=True)
+        return attempt(reads_ahead=False)
     finally:
         _local.sharers = outer
 
@@ -329,7 +442,8 @@ def sharer_of(step: Any) -> Sharer | None:
     return sharer
 
 
-def outcomes_of(step: Any, run: GroupRun) -> Iterator[Outcome | None]:
-    """Like `Sharer.each`, also for a step whose calls cannot move."""
-    sharer = sharer_of(step)
-    return itertools.repeat(None, len(run.places) - 1) if sharer is None else sharer.each(run)
+def with_outcomes(step: Any, runs: Iterable[GroupRun]) -> Iterator[tuple[GroupRun, Iterator[Outcome | None]]]:
+    """Like `Sharer.with_outcomes`, also for a step whose calls cannot move."""
+    if (sharer := sharer_of(step)) is not None:
+        return sharer.with_outcomes(iter(runs))
+    return ((run, itertools.repeat(None, run.count)) for run in runs)

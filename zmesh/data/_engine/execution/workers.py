@@ -3,7 +3,7 @@
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -16,11 +16,12 @@ from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.chain import TaskResult, count_live_hosts, run_chain
 from zmesh.data._engine.execution.dependencies import libraries_of
+from zmesh.data._engine.execution.idle_actors import BorrowedActors, Loan, lend
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
 )
-from zmesh.data._engine.execution.shared_calls import Chunk, StepMemory, memories_of, sharing_calls
+from zmesh.data._engine.execution.shared_calls import Chunk, StepMemory, memories_of, run_with_help
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     load_pieces,
@@ -46,13 +47,22 @@ class ChainActor:
         self._lock = threading.Lock()
         allocators.reset()
 
-    def work(self, parts: Any, task: TaskContext, *tables: Table) -> Any:
-        """Run the steps over pieces, and return the block and its `TaskResult`."""
+    def work(self, parts: Any, task: TaskContext, *tables: Table, loans: Sequence[Any] = ()) -> Any:
+        """Like `ChainFunction`. `loans` has the ref of a `Loan` if other actors may help."""
         with self._lock:
             if not self._is_instantiated:
                 self._steps = tuple(step.instantiate() for step in self._steps)
                 self._is_instantiated = True
-        return run_chain(self._steps, load_pieces(parts, tables), task, self._rows_max, keeps=self._keeps)
+        if isinstance(parts, Chunk):
+            return parts.run(self._steps, StepMemory(), is_helper=True), None
+
+        def run() -> Any:
+            return run_chain(self._steps, load_pieces(parts, tables), task, self._rows_max, keeps=self._keeps)
+
+        if not (loans and self._steps[0].may_share_calls):
+            return run()
+        # The instance's variables are not watched, because any actor of a pool may get any rows.
+        return run_with_help(run, self._steps, task, partial(BorrowedActors, *loans), {0: StepMemory()})
 
 
 @dataclass(slots=True, eq=False)
@@ -71,14 +81,17 @@ class ChainFunction:
         if not self.has_run:
             self.has_run = True
             allocators.reset()
-        if (retries := getattr(self, "helper_retries", None)) is None:  # a driver of an earlier release sends none
+
+        def run() -> Any:
             return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
+
+        if (retries := getattr(self, "helper_retries", None)) is None:  # a driver of an earlier release sends none
+            return run()
         if self.memories is None:
             self.memories = memories_of(self.steps)
         if isinstance(parts, Chunk):
             return parts.run(self.steps, self.memories[parts.step], is_helper=True), None
-        with sharing_calls(self.steps, task, retries, self.memories):
-            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
+        return run_with_help(run, self.steps, task, partial(internal.HelperTasks, retries), self.memories)
 
 
 class TaskPool:
@@ -112,6 +125,9 @@ class TaskPool:
     def grow(self, is_saturated: bool) -> list[Any]:
         """Return refs that are ready when there are more slots."""
         return []
+
+    def lend_idle(self) -> None:
+        """Do nothing, because tasks find idle workers themselves."""
 
     def end(self) -> None:
         """Release the resources of the pool."""
@@ -150,6 +166,10 @@ class ActorPool:
         self._hosts: dict[Any, str] = {}  # {actor: the node on which it was last seen}
         self._health = HostHealth(chain.name, lambda: self._hosts.copy().values(), self._running_hosts)
         self.slots = self.calls_max = 0
+        self._loans: dict[Any, Loan] = {}  # by the ref of a TaskResult
+        is_plain = options["max_task_retries"] and options.get("max_concurrency", 1) == 1 and rows_max is None
+        has_others = self._max_size > 1 and not internal.node_info().is_in_process
+        self._may_lend = is_plain and has_others and chain.steps[0].may_share_calls
 
     def grow(self, is_saturated: bool) -> list[Any]:
         """Create missing actors, add those that have started, and return the readiness refs of the others.
@@ -195,24 +215,42 @@ class ActorPool:
         avoided = self._health.avoided()
         return {actor: calls for actor, calls in self._calls_in_flight.items() if self._hosts[actor] not in avoided}
 
+    def _lent(self) -> set[Any]:
+        return {actor for loan in self._loans.values() for actor in loan.actors}
+
+    def lend_idle(self) -> None:
+        """Let the actors without work help the running calls. No further input may be on its way."""
+        lent = self._lent()
+        running = {self._calls[ref]: loan for ref, loan in reversed(self._loans.items())}  # each actor's first call
+        lend([actor for actor, calls in self._usable().items() if not calls and actor not in lent], running.values())
+
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Call the least busy actor, or among those the one that was called longest ago.
 
         Actors on the host of the input are preferred, unless they already have twice their share of calls.
         """
         host = internal.node_of_object(refs[0]) if refs else ""
-        usable = self._usable() or self._calls_in_flight
+        lent = self._lent()
+        usable = {actor: calls for actor, calls in self._usable().items() if actor not in lent} or self._calls_in_flight
         free = (candidate for candidate, calls in usable.items() if calls < 2 * self._calls_per_actor)
         local = [candidate for candidate in free if internal.node_of_actor(candidate) == host] if host else []
         actor = min(local or usable, key=lambda candidate: self._calls_in_flight[candidate])
         self._calls_in_flight[actor] = self._calls_in_flight.pop(actor) + 1
-        block, result = actor.work.options(num_returns=2).remote(parts, task, *refs)
+        work = actor.work.options(num_returns=2)
+        if self._may_lend:
+            loan = Loan()
+            block, result = work.remote(parts, task, *refs, loans=[loan.promise.ref])
+            self._loans[result] = loan
+        else:
+            block, result = work.remote(parts, task, *refs)
         self._calls[result] = actor
         return block, result
 
     def done(self, ref: Any, result: TaskResult) -> None:
         """Record that a call has finished."""
         actor = self._calls.pop(ref)
+        if loan := self._loans.pop(ref, None):
+            loan.end()
         self._calls_in_flight[actor] -= 1
         host = self._hosts[actor] = internal.node_of_actor(actor) or self._hosts[actor]  # it may have been restarted
         if result.skipped and not any(block.rows for block in result.blocks):
@@ -222,9 +260,12 @@ class ActorPool:
 
     def end(self) -> None:
         """Release the actors, and kill those that are still working."""
+        lent = self._lent()
         for actor, calls in self._calls_in_flight.items():
-            if calls:
+            if calls or actor in lent:
                 kill(actor)
+        while self._loans:
+            self._loans.popitem()[1].end()
         self._calls_in_flight.clear()
         self._starting.clear()
         self._hosts.clear()
