@@ -17,6 +17,7 @@ from typing import Any
 Observer = Callable[..., None]
 
 SEEN_MAX = 100_000
+_IGNORED = AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError
 _OPEN_ALIASES = (("io", "open"), ("tarfile", "bltn_open"), ("bz2", "_builtin_open"))
 
 
@@ -26,15 +27,15 @@ def notify(observer: Observer, /, *args: Any, **kwargs: Any) -> None:
         observer(*args, **kwargs)
     except TimeoutError:
         raise
-    except (AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError):
+    except _IGNORED:
         pass
 
 
 class Seen:
     """The accesses that an observer has handled. They count until `epoch()` changes or `epochs` is cleared."""
 
-    def __init__(self) -> None:
-        self.epoch: Callable[[], str] = str
+    def __init__(self, epoch: Callable[[], Any] = str) -> None:
+        self.epoch: Callable[[], str] = epoch
         self.epochs: dict[Any, str] = {}
 
     def add(self, key: Any) -> bool:
@@ -113,11 +114,21 @@ class _ObservedOpen(_ObservedBuiltin):
 
     def __init__(self, observer: Observer, on_missing: Observer | None, seen: Seen) -> None:
         super().__init__(builtins.open, "builtins", observer, on_missing)
-        self._seen = seen
+        self._opening, self._seen = observer, seen
 
     def __call__(self, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if self._observer and (type(file) is not str or self._seen.epochs.get((file, mode)) != self._seen.epoch()):
-            notify(self._observer, sys._getframe().f_back, file, mode)
+        seen = self._seen
+        try:  # this repeats `notify` and `Seen.add`, whose calls would add a tenth to the cost of opening a file
+            key = file if type(file) is str else os.fspath(file), mode
+            if seen.epochs.get(key) != (epoch := seen.epoch()):
+                if len(seen.epochs) >= SEEN_MAX:
+                    seen.epochs.clear()
+                seen.epochs[key] = epoch
+                self._opening(sys._getframe().f_back, key[0], mode)
+        except TimeoutError:
+            raise
+        except _IGNORED:
+            pass
         try:
             return self._original(file, mode, *args, **kwargs)
         except FileNotFoundError:
@@ -127,14 +138,14 @@ class _ObservedOpen(_ObservedBuiltin):
 
 
 def observe_open(observer: Observer, on_missing: Observer | None = None, seen: Seen | None = None) -> None:
-    """Like `observe`, for `open` and `io.open`. The observers are given only the frame, the file and the mode.
+    """Like `observe`, for `open` and `io.open`. The observers are given only the frame, the path and the mode.
 
     Args:
-        seen: The (file, mode) pairs for which `observer` need not be called.
+        seen: The (file, mode) pairs for which `observer` has been called. By default, it sees every call.
     """
     if isinstance(builtins.open, types.BuiltinFunctionType):
         builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
-    vars(builtins)["open"] = vars(io)["open"] = _ObservedOpen(observer, on_missing, seen or Seen())
+    vars(builtins)["open"] = vars(io)["open"] = _ObservedOpen(observer, on_missing, seen or Seen(object))
 
 
 @contextlib.contextmanager

@@ -40,7 +40,7 @@ class CopyWatcher:
 
     def __init__(self, send: Callable[[CopyReport], None]) -> None:
         self.roots: dict[str, str] = {}
-        self.omitted_directories: list[str] = []
+        self.omitted_directories: tuple[str, ...] = ()  # each with a final separator
         self.foreign: set[str] = set()
         self.shared_links: set[str] = set()  # the links in copies that lead to shared directories
         self.shared_root = ""
@@ -73,7 +73,7 @@ class CopyWatcher:
                     self._unshared.setdefault(os.path.dirname(copy), time_ns() - TICK_NS)
                 self._start()
         if incomplete:
-            self.omitted_directories = [os.path.join(copy, name) for name in incomplete]
+            self.omitted_directories = tuple(os.path.join(copy, name, "") for name in incomplete)
 
     def watch_own(self, directory: str) -> None:
         """Start watching a directory of this host that the program does not share, and that need not exist yet."""

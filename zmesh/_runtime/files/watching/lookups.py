@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import FrameType, ModuleType
 from typing import Any
 
-from zmesh._base.observed_calls import Seen, notify, observe, observe_open
+from zmesh._base.observed_calls import SEEN_MAX, Seen, notify, observe, observe_open
 from zmesh._base.user_modules import package_of
 from zmesh._runtime.files.watching import callers
 from zmesh._runtime.files.watching.commands import Command
@@ -33,6 +33,7 @@ class Lookups(abc.ABC):
     def __init__(self) -> None:
         self.seen = Seen()
         self._is_installed = False
+        self._folders: dict[str, tuple[str, str]] = {}  # {as given: (its absolute path and a separator, its root)}
 
     def install(self) -> None:
         """Wrap the functions, for the life of this process."""
@@ -43,10 +44,26 @@ class Lookups(abc.ABC):
     def forget(self) -> None:
         """Handle the next access to each path again."""
         self.seen.epochs.clear()
+        self._folders = {}
+
+    def locate(self, file: Any) -> tuple[str, str]:
+        """Return the absolute path of a file, and its `root_of`. Both are cached by directory until `forget`."""
+        folder, separator, name = (file if type(file) is str else os.fsdecode(file)).rpartition("/")
+        folder, folders = folder or separator, self._folders
+        if name in ("", ".", "..") or len(folders) >= SEEN_MAX:
+            return (path := os.path.abspath(os.path.join(folder, name))), self.root_of(path)
+        if folder not in folders:
+            folders[folder] = os.path.join(path := os.path.abspath(folder), ""), self.root_of(path)
+        prefix, root = folders[folder]
+        return prefix + name, root
+
+    @abc.abstractmethod
+    def root_of(self, path: str) -> str:
+        """Return the watched directory that contains an absolute path, or ""."""
 
     def _wrap(self) -> None:
         wrapped_functions.after_chdir.append(self.forget)
-        observe_open(self._opening, self._failed, self.seen)
+        observe_open(self.opened, self._failed, self.seen)
         # `os.path.exists` and its relatives get an `os` of their own. Wrapping `os.stat` would slow all its callers,
         # and wrapping these functions would miss `from os.path import exists`, and change the memo keys that hold them.
         vars(genericpath)["os"] = own = ModuleType("os")

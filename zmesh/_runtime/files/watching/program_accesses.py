@@ -59,6 +59,10 @@ class ProgramAccesses(Lookups):
         self.forget()
         self.install()
 
+    def root_of(self, path: str) -> str:
+        """Return the watched directory that contains a path, or ""."""
+        return next(filter(f"{path}{os.sep}".startswith, self.roots), "")
+
     def calls(self) -> str:
         """Return a value that changes with each submission. The driver sets `seen.epoch` for this."""
         return self.seen.epoch()
@@ -167,11 +171,11 @@ class ProgramAccesses(Lookups):
 
     def _note(self, moments: dict[str, Moment], frame: FrameType, given: Any) -> str:
         """Record an access and return its path, or return "" if it is not the user's or is outside the roots."""
-        path = os.path.abspath(os.fsdecode(given))
-        if path.startswith(self.roots) and callers.library_frames(frame) is not None:
+        path, root = self.locate(given)
+        if root and callers.library_frames(frame) is not None:
             if len(moments) >= PATHS_MAX:  # the latest accesses matter most
                 moments.clear()
-            moments[path] = self.now()
+            moments[path] = tuple.__new__(Moment, (time_ns(), self.seen.epoch()))  # `now` takes twice as long
             return path
         return ""
 

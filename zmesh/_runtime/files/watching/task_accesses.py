@@ -73,6 +73,7 @@ class TaskAccesses(Lookups):
         self._looked_up: set[str] = set()  # the paths that tasks have not found
         self._missing: deque[tuple[str, str, int]] = deque()  # those of running tasks: (path, original, when)
         self._sent: dict[str, tuple[int, dict[str, int]]] = {}  # {copy: (the time of its record, {path: its time})}
+        self._current: set[str] = set()  # the copies whose record has been checked during this task
         self._used: set[tuple[CopyEvent, str]] = set()  # the paths in copies that tasks have read or appended to
         self._unreported: deque[tuple[CopyEvent, str, str]] = deque()  # some of those, as (event, copy, name)
         self._removals = 0  # how many deleted paths have been checked
@@ -105,6 +106,7 @@ class TaskAccesses(Lookups):
         self._report_missing()
         self._report_uses()
         self.forget()
+        self._current.clear()
         pending, self._pending = self._pending, {}
         for path, since_ns in pending.copy().items():
             with contextlib.suppress(OSError):
@@ -125,7 +127,7 @@ class TaskAccesses(Lookups):
 
     def opened(self, frame: FrameType, file: Any, mode: str = "r") -> None:
         """Note a write, or a read in a copy."""
-        copy = self._copy_of(path := os.path.abspath(os.fsdecode(file)))
+        path, copy = self.locate(file)
         if copy and "a" in mode and (CopyEvent.WROTE, path) not in self._used:
             self._use(CopyEvent.APPENDED, copy, path)
         if mode.strip("rbt"):
@@ -134,14 +136,18 @@ class TaskAccesses(Lookups):
             self._read(frame, path, copy)
 
     def _read(self, frame: FrameType, path: str, copy: str) -> None:
-        if callers.library_frames(frame) is not None:
+        if callers.library_frames(frame) is None:
+            return
+        if self._watcher.foreign:
             self._check_foreign([path])
-            try:
-                is_written = os.lstat(path).st_mtime_ns != self._sent_paths(copy).get(path)
-            except OSError:
-                is_written = False
-            if not path.endswith(".py"):
-                self._use(CopyEvent.REREAD if is_written else CopyEvent.READ, copy, path)
+        if path.endswith(".py"):
+            return
+        sent_ns = (self._sent[copy][1] if copy in self._current else self._sent_paths(copy)).get(path)
+        try:
+            is_written = os.access(path, os.F_OK) if sent_ns is None else os.lstat(path).st_mtime_ns != sent_ns
+        except OSError:
+            is_written = False
+        self._use(CopyEvent.REREAD if is_written else CopyEvent.READ, copy, path)
 
     def _renamed(self, frame: FrameType, src: Any, dst: Any) -> None:
         self.opened(frame, dst, "w")
@@ -150,7 +156,7 @@ class TaskAccesses(Lookups):
 
     def _removed(self, frame: FrameType, path: Any) -> None:
         """The program may have a file of that name that was not sent. Most are temporary, so only a few are checked."""
-        if self._removals < CHECKED_MAX and self._copy_of(path := os.path.abspath(os.fsdecode(path))):
+        if self._removals < CHECKED_MAX and self.root_of(path := os.path.abspath(os.fsdecode(path))):
             self._removals += 1
             self._looked_up.discard(path)
             self._note_missing(frame, path)
@@ -159,7 +165,8 @@ class TaskAccesses(Lookups):
         """Return whether a path is in a shared directory, perhaps through the link to it in a copy."""
         return shares.shared.contains(path) or any(is_below(path, link) for link in self._watcher.shared_links)
 
-    def _copy_of(self, path: str) -> str:
+    def root_of(self, path: str) -> str:
+        """Return the copy that contains a path, or ""."""
         if self._is_live(path):
             return ""
         return next((copy for copy, root in self._watcher.roots.items() if root and is_below(path, copy)), "")
@@ -207,9 +214,8 @@ class TaskAccesses(Lookups):
 
     def _create_parent(self, path: str) -> None:
         """Create a directory that the program has, but that the copy lacks because its files are not sent."""
-        parent = os.path.dirname(path)
-        if any(is_below(parent, directory) for directory in self._watcher.omitted_directories):
-            os.makedirs(parent, exist_ok=True)
+        if path.startswith(self._watcher.omitted_directories) and not os.access(os.path.dirname(path), os.F_OK):
+            os.makedirs(os.path.dirname(path), exist_ok=True)
 
     def _is_outside(self, path: str) -> bool:
         """Return whether a write may go unnoticed: it is not in a copy, or in a shared, hidden or temporary place."""
@@ -261,7 +267,7 @@ class TaskAccesses(Lookups):
             self._listings.add(key)
             if (listing := listings.take(directory, pattern, has_hidden=has_hidden)) is not None:
                 self._check_foreign(os.path.join(directory, name) for name in listing.names)
-                inside = (path for path in self._sent_paths(self._copy_of(directory)) if is_below(path, directory))
+                inside = (path for path in self._sent_paths(self.root_of(directory)) if is_below(path, directory))
                 deleted = [os.path.relpath(path, directory) for path in inside if not os.path.lexists(path)]
                 listing.names.extend(deleted)
                 self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
@@ -277,15 +283,17 @@ class TaskAccesses(Lookups):
                 name: sent.mtime_ns for name, (_, sent) in record.files.items()
             }
             self._sent[copy] = recorded_ns, {os.path.join(copy, name): ns for name, ns in times.items()}
+        self._current.add(copy)
+        self.has_news = True
         return self._sent[copy][1]
 
     # A path that was not found is a listing without matches.
 
     def not_found(self, frame: FrameType, file: Any) -> None:
         """Note that a task has missed a path."""
-        given = os.fsdecode(file)
+        path, copy = self.locate(given := os.fsdecode(file))
         # Libraries also check whether a path is free before they overwrite it.
-        frames = callers.library_frames(frame) if (copy := self._copy_of(path := os.path.abspath(given))) else None
+        frames = callers.library_frames(frame) if copy else None
         if frames is not None and {*map(package_of, frames)} <= {"pathlib"}:
             self._use(CopyEvent.READ, copy, path)
         if copy:
@@ -304,7 +312,7 @@ class TaskAccesses(Lookups):
             return
         if is_named(frame, path) or (is_in_copy and callers.library_frames(frame) is not None):
             self._looked_up.add(path)
-            if path not in self._sent_paths(self._copy_of(path)) and (original := self._original_of(given)):
+            if path not in self._sent_paths(self.root_of(path)) and (original := self._original_of(given)):
                 self._missing.append((path, original, time_ns()))
                 self.has_news = True
 
