@@ -261,9 +261,7 @@ def fetch(
         # An output that counts as read is replaced only if it was sent.
         read = dict.fromkeys(times_s.keys() - replaceable, inf)
         hosts = {
-            bytes.fromhex(one["node"]): Host(
-                host_name(one), {source: directory}, has_written=True, reports_reads=True, read=read
-            )
+            bytes.fromhex(one["node"]): Host(host_name(one), {source: directory}, has_written=True, read=read)
             for one, source in sources
         }
         merged += fetching.fetch(tasks, hosts, "", has_total_limit=False, releases=has_root, reports_replaced=False)
@@ -278,12 +276,13 @@ def fetch(
         )
     # The programs of a job that has succeeded have brought the files of their tasks into its copy.
     answered = {host_name(one) for one, own in answers if own is not None}  # a host may have a new node
-    expected = [*(one for one, _ in answers if one["state"] != "left"), *_dead_members()]
+    present = [one for one, _ in answers if one["state"] != "left"]
+    expected = [] if path and has_succeeded else [*present, *_dead_members()]
     silent = set(map(host_name, expected)) - answered
-    if may_lack := bool(silent) and not (path and has_succeeded):
+    if silent:
         notes.append(f"{some(silent)} did not respond, and may have further files of the job; fetch again later")
     has_arrived = all(version.path for version in wanted) and not any(copy.problem for copy in merged)
-    return Fetched(root, len(placed), is_last and has_arrived and not may_lack, notes, len(placed) < len(wanted))
+    return Fetched(root, len(placed), is_last and has_arrived and not silent, notes, len(placed) < len(wanted))
 
 
 def remove(job_id: str) -> list[str]:

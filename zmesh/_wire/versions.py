@@ -31,6 +31,7 @@ LEFTOVER_REMOVAL = 0, 5  # a host can remove the files that stayed in its copies
 POOL_INHERITANCE = 0, 5  # an Executor's worker takes over the variables of the program's modules
 RANK_TRIALS = 0, 5  # a rank has `enter_trial`
 RANK_CALLBACK_CALLS = 0, 5  # a rank's `begin` has `are_peers_current`, and its callbacks make the same collective calls
+READ_REPORTS = 0, 5  # a worker reports which files of a copy its tasks read
 SHARED_DIRECTORIES = 0, 5  # a node exports and mounts directories
 
 
@@ -48,6 +49,11 @@ def is_this_release(version: str) -> bool:
 def of_worker(*, is_remote: bool, fetches_functions: bool) -> str:
     """Return the latest version that the sender of a Steal may have."""
     return "0.3" if is_remote and not fetches_functions else __version__
+
+
+def of_copy(*, has_reported_reads: bool) -> str:
+    """Return the latest version that the sender of a CopyReport may have."""
+    return __version__ if has_reported_reads else "0.4"
 
 
 def of_rank(protocol: int | None) -> str:

@@ -77,7 +77,7 @@ class Lab:
         update(copy)
         release(cache)
         release(projects)
-        self.hosts[host.encode()] = Host(host, {copy: str(self.root)}, has_written=True, reports_reads=True)
+        self.hosts[host.encode()] = Host(host, {copy: str(self.root)}, has_written=True)
         return pathlib.Path(copy)
 
     def restart(self):

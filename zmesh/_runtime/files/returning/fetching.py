@@ -24,6 +24,7 @@ from zmesh._runtime.files.returning.write_order import Copy, missed_by_tasks, or
 from zmesh._runtime.files.watching import program_accesses
 from zmesh._runtime.files.watching.written_files import Host, some, warn_read_too_early
 from zmesh._wire.ids import NodeID
+from zmesh._wire.versions import READ_REPORTS, supports
 from zmesh.exceptions import MeshError
 
 TIMEOUT_S = 30.0  # for the list of a host's changes, and for each batch
@@ -137,7 +138,7 @@ def _list(
                 seen.add((copy_id or f"{host.name}:{copy.path}", change.name))
                 if root in tasks.roots:
                     copy.versions.append(version := downloads.add(host.name, root, change))
-                    version.is_read = version.local in read or not host.reports_reads
+                    version.is_read = version.local in read or not supports(host.version, READ_REPORTS)
                     version.is_written = version.local in written
                     version.is_appended = version.local in appended
                     version.may_have_rival = runs_in_place and not program_accesses.of_process.has_written(

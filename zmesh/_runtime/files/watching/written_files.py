@@ -13,6 +13,7 @@ from time import time_ns
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
 from zmesh._core import effects as fx
+from zmesh._wire import versions
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
 
@@ -50,7 +51,7 @@ class Host:
     workers: set[PeerID] = field(default_factory=set)  # those that have not reported their last check
     has_written: bool = False
     written_ns: int = 0  # when that was first reported
-    reports_reads: bool = False  # a host of 0.4.0 does not
+    version: str = ""
     # What tasks there have read as sent or not found, appended to, left missing, and listed, by the program's paths.
     read: dict[str, float] = field(
         default_factory=dict
@@ -81,6 +82,7 @@ class WrittenFiles:
         """Handle a worker's report."""
         path, detail = os.fsdecode(effect.path), os.fsdecode(effect.detail)
         host = self.hosts.setdefault(effect.worker[:NODE_ID_BYTES], Host(effect.host))
+        host.version = host.version or versions.of_copy(has_reported_reads=False)
         root = host.copies.get(path, "")
         if effect.event == CopyEvent.OPENED:
             if path:
@@ -103,7 +105,7 @@ class WrittenFiles:
                     key="",
                 )
         elif effect.event in (CopyEvent.READ, CopyEvent.ACCESSED, CopyEvent.APPENDED) and root:
-            host.reports_reads, names = True, list(filter(None, detail.split("\0")))
+            host.version, names = versions.of_copy(has_reported_reads=True), list(filter(None, detail.split("\0")))
             for path in (os.path.join(root, name) for name in names):
                 if effect.event == CopyEvent.APPENDED:
                     host.appended.add(path)
@@ -133,7 +135,7 @@ class WrittenFiles:
             self._check_edits(host, self._edited)
 
     def _check_edits(self, host: Host, names: Iterable[str]) -> None:
-        is_unknown = self.is_ending and not host.reports_reads
+        is_unknown = self.is_ending and not versions.supports(host.version, versions.READ_REPORTS)
         if outdated := [
             name
             for name in names
