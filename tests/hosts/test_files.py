@@ -1,9 +1,11 @@
 """The files that tasks read and write, on hosts that share no directory. The program runs on host 0."""
 
+import contextlib
 import itertools
 import os
 import pathlib
 import signal
+import sqlite3
 import sys
 from subprocess import PIPE
 
@@ -313,11 +315,11 @@ def test_what_the_program_removes_with_a_command_does_not_come_back(cluster, com
         ("save('large', text)", ""),
         ("os.system(f'echo {text} > large')", ""),
         ("subprocess.run(['sh', 'append.sh', text])", "files.conflict"),
-        ("import h5py; h5py.File('large', 'a')[text] = 1", "files.conflict"),
+        ("import h5py; h5py.File('large', 'w')[text] = 1", "files.replaced"),
         ("subprocess.run(['tee', '-a', 'large'], input=text.encode(), stdout=subprocess.DEVNULL)", "files.replaced"),
     ],
 )
-@pytest.mark.expects_warnings("files.conflict", "files.replaced")
+@pytest.mark.expects_warnings("files.conflict")
 def test_an_output_that_was_not_sent_is_replaced_silently_only_by_a_whole_file(cluster, task, warning):
     if "h5py" in task:
         pytest.importorskip("h5py")
@@ -348,6 +350,45 @@ zmesh.get([on(2, lambda name: open("data/" + name).read()).remote(name) for name
 """
     err = Project(cluster, {"data/a.in": ""}).run(code)
     assert "read or looked for data/a.out" in err if suffix == ".out" else err == ""
+
+
+@pytest.mark.parametrize("journal", ["delete", "wal"])
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "pass",
+        *(
+            pytest.param(ending, marks=pytest.mark.expects_warnings("files.conflict"))
+            for ending in ("zmesh.shutdown()", "add(db, 'user')", "db.execute('begin immediate')")
+        ),
+    ],
+)
+def test_a_database_that_is_only_left_open_at_exit_gets_the_rows_of_tasks(cluster, journal, ending):
+    code = f"""
+import atexit, sqlite3
+def add(db, text):
+    db.execute("insert into rows values (?)", [text])
+    db.commit()
+    return db
+db = sqlite3.connect("a.db")
+db.executescript("pragma journal_mode={journal}; create table if not exists rows(text)")
+atexit.register(add, db, "late")
+zmesh.get(on(1, lambda: add(sqlite3.connect("a.db"), "task").close()).remote())
+{ending}
+"""
+    project = Project(cluster)
+    for run in 1, 2:
+        err = project.run(code, env={"ZMESH_NODE": f"{cluster.hosts.address(1)}:27700"})
+        assert err == "" if ending == "pass" else "a.db is still open here" in err
+        with contextlib.closing(sqlite3.connect(project.here / "a.db")) as db:
+            rows = [text for (text,) in db.execute("select * from rows")]
+        assert rows == (["task"] * (ending == "pass") + ["user"] * ("user" in ending) + ["late"]) * run
+
+
+def test_a_file_that_is_left_open_for_reading_at_exit_is_replaced(cluster):
+    project = Project(cluster, {"state": "sent"})
+    assert project.run("file = open('state'); zmesh.get(on(1, save).remote('state'))") == ""
+    assert project.files() == {"state": "task"}
 
 
 def test_a_file_that_tasks_read_before_it_is_updated_causes_no_warning(cluster):

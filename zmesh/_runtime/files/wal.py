@@ -29,3 +29,22 @@ def after_reading(path: str) -> Iterator[str]:
         except Exception:  # it is no database, the disk is full, or this Python lacks sqlite3
             copy = ""
         yield copy
+
+
+def overwrite(path: str, source: str) -> bool:
+    """Give a database the contents of another in one transaction, which its connections see. Return False if not."""
+
+    def require_done(status: int, *pages: int) -> None:
+        if status != sqlite3.SQLITE_DONE:  # `backup` would wait forever for this process's own transaction
+            raise BlockingIOError
+
+    with contextlib.suppress(Exception):  # it is locked or read-only, the disk is full, or this Python lacks sqlite3
+        import sqlite3
+
+        with (
+            contextlib.closing(sqlite3.connect(source)) as new,
+            contextlib.closing(sqlite3.connect(path, timeout=0)) as old,
+        ):
+            new.backup(old, progress=require_done)
+            return True
+    return False

@@ -8,22 +8,21 @@ from collections.abc import Mapping, Sequence
 
 from zmesh import _system
 from zmesh._base import record_locks
-from zmesh._runtime.files import copies, related
+from zmesh._base.tracebacks import is_exiting
+from zmesh._runtime.files import copies, related, wal
 from zmesh._runtime.files.returning import outputs
 from zmesh._runtime.files.returning.downloads import Version
 from zmesh._runtime.files.sending.originals import Originals
 from zmesh._runtime.program.files import is_below
 
 _SQLITE_HEADER = b"SQLite format 3\0"  # Source: https://www.sqlite.org/fileformat.html
-_HDF5_HEADER = b"\x89HDF\r\n\x1a\n"
 # The beginnings of the formats that cannot be extended: torch.save, safetensors, Parquet, Arrow, PNG, JPEG and MP4.
 _WRITTEN_WHOLE = rb'(?s)PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"|PAR1|ARROW1|\x89PNG|\xff\xd8\xff|.{4}ftyp'
 
 
 def builds_on_earlier(version: Version) -> bool:
     """Return whether a file would have included its earlier contents, if its host had had them."""
-    is_updated_in_place = not version.is_written and _header(version.staged).startswith((_SQLITE_HEADER, _HDF5_HEADER))
-    return version.is_read or version.is_appended or is_updated_in_place
+    return version.is_read or version.is_appended or (not version.is_written and is_database(version.staged))
 
 
 def is_from_scratch(version: Version) -> bool:
@@ -70,7 +69,8 @@ class Conflicts:
             with contextlib.suppress(OSError):
                 status, is_writable = os.fstat(fd), bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE)
                 key = status.st_dev, status.st_ino
-                self._open[key] = self._open.get(key, False) or is_writable
+                if is_writable or not is_exiting():
+                    self._open[key] = self._open.get(key, False) or is_writable
 
     def of_group(self, files: Mapping[str, Sequence[Version]], *, keeps_names: bool) -> str:
         """Return why the directory must stay as it is, or "". Also set `is_news` of each version.
@@ -84,6 +84,23 @@ class Conflicts:
             if any(version.is_news for version in versions):
                 reasons += self._of_neighbors(name, files, keeps_names)
         return next(filter(None, reasons), "")
+
+    def is_database_left_open(self, name: str, group: Sequence[Version]) -> bool:
+        """Return whether a group only updates a database that the program has left open at exit, as it was sent."""
+        path = os.path.join(os.path.realpath(self._root), name)
+        if not (is_exiting() and self._has_all_versions and self._is_open(name)) or path in self._written_by_others:
+            return False
+        local = {name + suffix: copies.digest_of(path + suffix) for suffix in ("", wal.LOG)}
+        sent = {(one.change.name, one.change.sent) for one in group if one.change.name != name + wal.INDEX}
+        return (
+            os.path.realpath(path) == path
+            and sent == {(other, digest) for other, digest in local.items() if digest}
+            and all(
+                not one.problem
+                and (one.digest and is_database(one.staged) if one.change.name == name else not one.change.holds_data)
+                for one in group
+            )
+        )
 
     def deleted_path(self, version: Version) -> str:
         """Return the name of the file or directory that the program has deleted, and that a version would revive."""

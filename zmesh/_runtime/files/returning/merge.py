@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 
-from zmesh._runtime.files import copies, related
+from zmesh._runtime.files import copies, related, wal
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.copies import RETURNED, Kind
 from zmesh._runtime.files.returning import outputs
@@ -84,7 +84,10 @@ class Merge:
         self._record()
 
     def _decide(self) -> tuple[list[list[Version]], list[list[Version]]]:
-        """Mark the groups that conflict, and return the others: those on which the hosts agree, and the rest."""
+        """Mark the groups that conflict, and return the others: those on which the hosts agree, and the rest.
+
+        A database that the program has left open is updated at once, as only that shows whether it conflicts.
+        """
         hosts = {name: frozenset(version.host for version in versions) for name, versions in self._files.items()}
         directories = {version.change.name for version in self._versions if version.change.kind is Kind.DIRECTORY}
         agreed, disputed = list[list[Version]](), list[list[Version]]()
@@ -103,6 +106,12 @@ class Merge:
                 )
                 for name, versions in files.items()
             )
+            if not is_disputed and self._conflicts.is_database_left_open(names[0], group):
+                path = self._resolved(names[0])
+                if wal.overwrite(path, group[0].staged):
+                    for version in files[names[0]]:
+                        version.path = path
+                    continue
             if reason := self._conflicts.of_group(files, keeps_names=not is_disputed):
                 for version in group:
                     version.conflict = reason
