@@ -197,6 +197,24 @@ def test_a_task_can_write_into_any_ignored_directory_but_does_not_find_it_before
     assert project.files()["models/new"] == "task"
 
 
+@pytest.mark.expects_warnings("files.not_sent")
+@pytest.mark.parametrize(
+    ("library", "call", "count"),
+    [
+        ("pandas", "DataFrame().to_csv('models/new')", 1),
+        ("torch", "save(1, 'models/new')", 1),
+        ("pyarrow", "OSFile('models/new', 'w').close()", 1100),
+    ],
+)
+def test_the_error_in_an_omitted_directory_names_the_lines_that_create_it(cluster, library, call, count):
+    pytest.importorskip(library)
+    project = Project(cluster, {".gitignore": "models/"} | {f"models/{number}": "" for number in range(count)})
+    code = in_task(f"import {library}\n{library}.{call}\nassert not os.access('models/0', os.F_OK)")
+    assert "the lines `!models/` and `models/*`" in project.run(code, 1)
+    write(project.here / ".gitignore", "models/\n!models/\nmodels/*")
+    assert [project.run(code), project.run(code), (project.here / "models/new").exists()] == ["", "", True]
+
+
 def test_the_note_on_a_missing_file_is_printed_once(cluster):
     assert Project(cluster).run(in_task("open('absent')"), 1).count("The task ran on the host host-1") == 1
 

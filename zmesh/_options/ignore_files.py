@@ -95,6 +95,11 @@ class Exclusions:
 
         return is_excluded_by(self._forced) or is_excluded_by(self._rules_in(os.path.dirname(path))[0])
 
+    def includes(self, directory: str) -> bool:
+        """Return whether the last rule that matches a directory begins with `!`."""
+        rules, _ = self._rules_in(os.path.dirname(directory))
+        return next((rule.includes for rule in reversed(rules) if rule.pattern.fullmatch(_composed(directory))), False)
+
     def _rules_in(self, directory: str) -> tuple[list[_Rule], tuple[str, ...]]:
         if directory not in self._known:
             rules, names = self._rules_in(os.path.dirname(directory)) if directory else (self._defaults, self._files)

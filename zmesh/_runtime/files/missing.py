@@ -4,7 +4,7 @@ import contextlib
 import os
 import re
 import traceback
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from zmesh._base.files import aws
@@ -58,6 +58,7 @@ class Place(NamedTuple):
     root: str = ""  # the program's directory
     copy: str = ""  # its copy, or that of the `working_dir`; "" if this host has the directory
     omitted: Mapping[str, str] | None = None  # see `selection.Selection`; None if the driver does not tell
+    incomplete: Sequence[str] = ()  # the directories and patterns whose files the copy lacks
 
 
 place: Place | None = None  # of this process
@@ -86,6 +87,10 @@ def _add_indirect_note(error: BaseException, place: Place) -> None:
         if not reason and _missed and not os.path.exists(path := _missed.pop()):
             name = os.path.relpath(path, place.copy)
             reason = f"Its worker had looked for {name}. {_explain(FileNotFoundError(0, '', path), place, [])}"
+        if not reason and isinstance(error, OSError | RuntimeError):  # compiled code names the path only in its message
+            reason = next(
+                filter(None, (_how_to_create(word, place) for word in re.findall(r"[\w./-]+", str(error)[:4096]))), ""
+            )
         if reason and not any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ())):
             error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")
 
@@ -178,9 +183,19 @@ def _file_name(error: OSError) -> str:
     return name if is_path else ""  # other messages quote options too
 
 
+def _how_to_create(name: str, place: Place) -> str:
+    """Return advice if a name is in a directory that the copy lacks because its files are not sent."""
+    for top in place.incomplete:
+        if is_below(os.path.normpath(name), top) and not os.path.lexists(os.path.join(place.copy, top)):
+            return f"To give hosts an empty {top}/, end your ignore file with the lines `!{top}/` and `{top}/*`"
+    return ""
+
+
 def _why_not_in_copy(name: str, place: Place) -> str:
     has_parent = os.path.isdir(os.path.join(place.copy, os.path.dirname(name)))
     to_write = "" if has_parent else ". To write the file, first create its directory in the task"
+    if advice := _how_to_create(name, place):
+        to_write += f". {advice}"
     if not place.copy.endswith(copies.AUTOMATIC):
         return (
             f"{name} is not in that host's copy of the working_dir. That leaves out ignored and excluded files, later "

@@ -245,7 +245,7 @@ class WorkerFiles:
             self._watcher.foreign = {os.path.join(copy, name) for name in extra}
         self._watcher.shared_links |= {f"{copy}/{name}" for name, to in layout.links.items() if os.path.isabs(to)}
         self._program.use_copy(root, copy)
-        missing.place = missing.Place(root, copy, layout.omitted)
+        missing.place = missing.Place(root, copy, layout.omitted, layout.incomplete)
         if self._serves_driver or self._is_detached:
             self._watcher.watch(copy, root, [name for name in layout.incomplete if name not in own])
 

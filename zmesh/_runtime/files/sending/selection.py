@@ -203,6 +203,7 @@ def _select_directories(root: str, selection: Selection) -> None:
     """Add the directories that have no selected files, so that tasks can write there. Omitted ones come last."""
     with_files = {name for file in selection.files for name in _with_parents(os.path.dirname(file.name))}
     queue, seen, budget = [(False, 0, "")], set(), _ENTRIES_MAX
+    rules = Exclusions(root, rayignore=False)
     while queue:
         _, depth, folder = heapq.heappop(queue)
         if (real := os.path.realpath(os.path.join(root, folder))) in seen:  # links may form cycles
@@ -224,6 +225,9 @@ def _select_directories(root: str, selection: Selection) -> None:
             ):
                 continue
             is_omitted = is_directory and name not in with_files and why_omitted(name, selection.omitted)[1]
+            if is_omitted == PERHAPS_IGNORED:
+                with contextlib.suppress(OSError, ConfigError):
+                    is_omitted = "" if rules.includes(name) else IGNORED
             if is_omitted and not re.fullmatch(_OUTPUTS, name) and has_entries(os.path.join(root, name)):
                 selection.emptied.add(next(one for one in _with_parents(name) if one not in with_files))
             elif is_directory and (name in with_files or len(selection.directories) < BESIDE_FILES_MAX):
