@@ -11,7 +11,7 @@ import pickle
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from zmesh._parallel import memmaps
+from zmesh._parallel import members, memmaps
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals, changes
@@ -49,6 +49,33 @@ class Captured:
         self.rest = rest
         self.error = error
 
+    def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple["Captured", Any, dict[str, Any]]:
+        """Return the callable and the arguments to send for a call."""
+        return self, args, kwargs
+
+
+class _WithMembers(Captured):
+    """A callable that arguments may be part of; see members.py. It keeps the callable alive, so it is not cached."""
+
+    def __init__(
+        self, plain: Captured, function: Callable[..., Any], instances: list[Any], capturer: "Capturer"
+    ) -> None:
+        super().__init__(plain.code, plain.rest)
+        self._plain, self._capturer = plain, capturer
+        self._indices = {id(instance): index for index, instance in enumerate(instances)}
+        self._caller: Any = functools.partial(members.call_by_value, function, instances)
+        self._captured: Captured | None = None
+        if type(function) is functools.partial and _SERIES_MARK in vars(function):
+            keep_for_series(self._caller)
+
+    def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple[Captured, Any, dict[str, Any]]:
+        new_args, new_kwargs = (members.with_indices(value, self._indices) for value in (args, kwargs))
+        if self._captured is None:
+            if new_args is args and new_kwargs is kwargs:
+                return self._plain, args, kwargs
+            self._captured = self._capturer.capture(self._caller)
+        return self._captured, new_args, new_kwargs
+
 
 class _Code(NamedTuple):
     parts: list[Any]
@@ -64,6 +91,7 @@ class Capturer:
         self._codes: dict[tuple[int, ...], _Code] = {}  # {id() of each part: code}
         # (the last callable with a `rest` if it is pickled as a name, else None; its capture)
         self._last: tuple[Any, Captured] = None, Captured(None, None)
+        self._last_caller = Captured(None, None)  # likewise, for the calls that have members as arguments
         self._edits = changes()  # expires when a module may have been edited since then
 
     def capture(self, function: Callable[..., Any] | Captured) -> Captured:
@@ -87,22 +115,27 @@ class Capturer:
     def clear(self) -> None:
         """Release the callables."""
         self._codes.clear()
+        self._last_caller = Captured(None, None)
         self._last = None, Captured(None, None)
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
         name = getattr(function, "__qualname__", type(function).__qualname__)
         self._edits = changes()
-        packed, parts = serialization.pack_split(function, name)
+        packed, parts, instances = serialization.pack_split(function, name)
         code = self._code_of(parts, name) if parts or edited_modules() else None
         if code is not None and parts and parts[0] is function:
             return code.alone
         pickled = code and code.alone.code
         rest = Pickled(serialization.to_inline(packed), packed.refs)
-        _, captured = self._last
+        is_caller = type(function) is functools.partial and function.func is members.call_by_value
+        captured = self._last_caller if is_caller else self._last[1]
         if captured.code is not pickled or not isinstance(captured.rest, Pickled) or captured.rest.data != rest.data:
             captured = Captured(pickled, rest)
+        if is_caller:
+            self._last_caller = captured
+            return captured
         self._last = function if code is None and is_constant(function) else None, captured
-        return captured
+        return _WithMembers(captured, function, instances, self) if instances else captured
 
     def _code_of(self, parts: list[Any], name: str) -> _Code:
         key = tuple(map(id, parts)) or (0, *edited_modules().values())

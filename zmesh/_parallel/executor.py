@@ -64,6 +64,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     Args:
         max_workers: Maximum number of worker processes. Default: the number of CPUs in the mesh, including those
             that join later. Workers reserve no CPUs unless `options` says so.
+        mp_context: Ignored, because nodes start the workers.
         initializer: Called as `initializer(*initargs)` when a worker starts. If it raises, the pool is broken.
         initargs: The arguments for `initializer`.
         max_tasks_per_child: Number of calls after which a worker is replaced. Default: no limit.
@@ -84,9 +85,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     def __init__(
         self,
         max_workers: int | None = None,
-        *,
+        mp_context: object = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
+        *,
         max_tasks_per_child: int | None = None,
         options: Mapping[str, Any] | None = None,
     ) -> None:
@@ -108,7 +110,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         # Only libraries read these, and a subclass may have properties of the same names.
         vars(self).update(_processes={}, _pending_work_items={}, _work_ids=queue.Queue())
         vars(self).update(_shutdown_lock=Lock(), _idle_worker_semaphore=Semaphore(0))
-        vars(self).update(_mp_context=multiprocessing.get_context())  # not at import: it fixes the start method
+        vars(self).update(_mp_context=mp_context or multiprocessing.get_context())  # at import it would fix the method
         # An initializer may take one of `max_workers` things from a queue, so it runs again only if that is expected.
         self._replaces_leaking = initializer is None or max_tasks_per_child is not None
         self._destination = by_value.Pool()
@@ -151,13 +153,14 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             BrokenProcessPool: The initializer failed.
         """
         future: futures.Future[R] = futures.Future()
-        self._add(Call(self._capture(fn), args, kwargs, future))
+        self._add(Call(*self._capture(fn).for_arguments(args, kwargs), future))
         return future
 
     def _submit_sliced(
         self, function: Captured, chunks: Iterable[tuple[Any, ...]]
     ) -> "list[futures.Future[list[Any]]]":
         """Submit chunks that may be divided further, for a function that `slices.sliced` has returned."""
+        function, chunks, _ = function.for_arguments([*chunks], _NO_KEYWORDS)
         previous, sizer = self._last_map
         self._last_map = _, sizer = function, sizer if function is previous else ChunkSizer()
         sizer.begin_map(self._max_workers)
@@ -279,7 +282,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         captured = self._capture(function)
         for args in items:
             item: ItemFuture[R] = ItemFuture(completions)
-            self._add(Call(captured, args, _NO_KEYWORDS, item))
+            self._add(Call(*captured.for_arguments(args, _NO_KEYWORDS), item))
             yield item
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:

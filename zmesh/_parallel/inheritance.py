@@ -1,5 +1,6 @@
 """What the workers of an Executor inherit, as forked ones would: the variables of modules, and warning filters."""
 
+import itertools
 import operator
 import os
 import pickle
@@ -29,6 +30,7 @@ INLINE_BYTES_MAX = 64 * 1024  # a larger variable is stored, and a worker fetche
 
 # An earlier release lacks `Inherited`. It calls `{}.get` instead, which returns the authkey that it expects.
 _INHERITED = name_or(worker.__name__, "Inherited", Call(getattr, {}, "get"))
+_worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
 
 
 class Inheritance:
@@ -108,9 +110,7 @@ class Inheritance:
                         self._large[index] = api.put(data)
                     except StoreFullError as error:
                         self._large[index] = str(error)  # a worker that needs the value reports this
-            if not self._state:
-                return self._authkey, self._initial
-            state = self._state, tuple(self._large), tuple(self._refs)
+            state = self._state, tuple(self._large), tuple(self._refs), next(_worker_numbers)
         return Call(operator.call, _INHERITED, state, self._authkey), self._initial
 
     def clear(self) -> None:

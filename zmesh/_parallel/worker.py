@@ -24,12 +24,13 @@ class WorkerExit(Exception):
 class Inherited(NamedTuple):
     """What inheritance.py sends to a new worker."""
 
-    state: tuple[bytes, tuple[Any, ...], tuple[Any, ...]]  # a pickle, the refs of large variables, the refs in any
+    # A pickle, the refs of large variables, the refs in any, and the worker's number.
+    state: tuple[bytes, tuple[Any, ...], tuple[Any, ...], int]
     authkey: bytes
 
     def fetch(self, data: bytes | int) -> bytes:
         """Return the pickle of a variable."""
-        _, large, _ = self.state
+        _, large, _, _ = self.state
         stored = data if isinstance(data, bytes) else value_of(large[data])
         if isinstance(stored, str):
             raise StoreFullError(stored)
@@ -37,7 +38,12 @@ class Inherited(NamedTuple):
 
     def install(self) -> Callable[[], contextlib.AbstractContextManager[None]]:
         """Apply the state to this process. Return the context in which to unpickle the program's code."""
-        filters, modules, home = pickle.loads(self.state[0])
+        pickled, _, _, number = self.state
+        process.current_process().name = f"PoolWorker-{number}"
+        process.current_process()._identity = (number,)  # scripts choose a GPU or a seed by it
+        if not pickled:
+            return contextlib.nullcontext
+        filters, modules, home = pickle.loads(pickled)
         warning_filters.install(filters)
         if not modules:
             return warning_filters.repeating_imports

@@ -4,6 +4,7 @@
 public methods, and do not call their `__init__`.
 """
 
+import builtins
 import itertools
 import queue
 import threading
@@ -24,6 +25,8 @@ from zmesh._parallel.slices import sliced
 from zmesh._parallel.stub import SentAsStub
 
 __all__ = ["AsyncResult", "IMapIterator", "Pool"]
+
+TimeoutError = PoolTimeoutError  # noqa: A001  # scripts import it with Pool
 
 IN_FLIGHT_MAX = 4096  # maximum number of unfinished calls of one `imap`
 
@@ -136,7 +139,7 @@ class IMapIterator:
                 raise StopIteration
             if not self._head.done() and timeout is not None:
                 self._head.exception(timeout)
-        except (queue.Empty, TimeoutError):
+        except (queue.Empty, builtins.TimeoutError):
             raise PoolTimeoutError from None
         future, self._head = self._head, None
         try:

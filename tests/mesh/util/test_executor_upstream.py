@@ -47,9 +47,6 @@ class Context:
 
 
 class Executor(zmesh.Executor):
-    def __init__(self, max_workers: int | None = None, mp_context: object = None, **options: Any) -> None:
-        super().__init__(max_workers, **options)
-
     @property
     def _processes(self) -> list[Any]:
         until(lambda: len(self._active) == self._busy and all(line.started for line in self._active))

@@ -67,7 +67,7 @@ def test_the_slow_items_of_one_chunk_are_shared():
         return os.getpid()
 
     with Pool(3) as pool:
-        pool.map(time.sleep, [0.2] * 3)
+        until(lambda: len(set(pool.map(work, [0.2] * 3))) == 3)  # all workers have started
         assert len(set(pool.map(work, [0] * 1192 + [0.3] * 8)[-8:])) > 1
 
 

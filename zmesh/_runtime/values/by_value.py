@@ -8,6 +8,7 @@ the current values of the script's variables.
 Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__
 """
 
+import enum
 import functools
 import io
 import math
@@ -21,6 +22,7 @@ from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
 from zmesh._base.pickling import Call, LimitedFile, name_or
+from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
     classes,
@@ -114,9 +116,15 @@ def failure_of(value: Any, bytes_max: float = math.inf) -> Exception | None:
     return None
 
 
-def split(value: Any, buffer_callback: Any, left_out: list[Any]) -> bytes:
-    """Pickle a value without its by-value functions and classes, which are appended to `left_out`. See `join`."""
-    data, buffers, _ = _dump(_Splitter, value, True, left_out)
+def split(value: Any, buffer_callback: Any, left_out: list[Any], instances: list[Any]) -> bytes:
+    """Pickle a value without its by-value functions and classes, which are appended to `left_out`. See `join`.
+
+    The instances of the program's classes in the value are appended to `instances`.
+    """
+    data, buffers, pickler = _dump(_Splitter, value, True, left_out)
+    for cls, objects in pickler.objects.items():
+        if is_user_module(cls.__module__) and not issubclass(cls, type | enum.Enum):
+            instances += objects
     for buffer in buffers:
         buffer_callback(buffer)
     return data
@@ -357,6 +365,11 @@ class _Splitter(_Pickler):
     def __init__(self, file: io.BytesIO, buffer_callback: Any, left_out: list[Any]) -> None:
         super().__init__(file, buffer_callback)
         self.left_out = left_out
+        self.objects: dict[type, list[Any]] = {}  # by class, except those of built-in types
+
+    def reducer_override(self, value: Any) -> Any:
+        self.objects.setdefault(type(value), []).append(value)
+        return super().reducer_override(value)
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         if importability.is_by_name(value):

@@ -139,12 +139,13 @@ def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: 
     return _pack_with(by_value.dumps, value, what, known=known, reducer=reducer)
 
 
-def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
-    """Like `pack`, but return the by-value functions and classes separately. See `by_value.split`."""
+def pack_split(value: Any, what: str) -> tuple[Packed, list[Any], list[Any]]:
+    """Like `pack`, but also return the `left_out` and the `instances`. See `by_value.split`."""
     from zmesh._runtime.values import by_value
 
     left_out: list[Any] = []
-    return _pack_with(by_value.split, value, what, left_out=left_out), left_out
+    instances: list[Any] = []
+    return _pack_with(by_value.split, value, what, left_out=left_out, instances=instances), left_out, instances
 
 
 def _pack_with(dumps: Callable[..., bytes], value: Any, what: str, **options: Any) -> Packed:

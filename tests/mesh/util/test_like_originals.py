@@ -1,0 +1,82 @@
+"""What scripts for the standard pools rely on besides the pools' methods."""
+
+import functools
+import multiprocessing
+import time
+
+import pytest
+
+import zmesh
+from zmesh.util.multiprocessing import Pool, TimeoutError  # noqa: A004
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh():
+    with zmesh.init("local", num_cpus=2):
+        yield
+
+
+class Body:
+    pass
+
+
+class System:
+    def __init__(self):
+        self.bodies = [Body() for _ in range(30)]
+
+    def index(self, body):
+        while isinstance(body, list | dict):
+            body = body[0]
+        return next((number for number, other in enumerate(self.bodies) if other is body), None)
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        lambda pool, _, function, items: pool.map(function, items),
+        lambda pool, _, function, items: pool.map(function, items, 4),
+        lambda pool, _, function, items: pool.starmap(function, [([{0: item}],) for item in items]),
+        lambda pool, _, function, items: pool.imap(function, items),
+        lambda pool, _, function, items: pool.imap(function, items, 4),
+        lambda pool, _, function, items: [pool.apply(function, (), {"body": item}) for item in items],
+        lambda _, executor, function, items: executor.map(function, items),
+        lambda _, executor, function, items: executor.map(function, items, chunksize=4),
+        lambda _, executor, function, items: [executor.submit(function, item).result() for item in items],
+    ],
+)
+def test_an_argument_is_the_same_object_as_in_its_callable(run):
+    system = System()
+    items = [Body(), *system.bodies, slice(1, 2)]
+    with Pool(2) as pool, zmesh.Executor(2) as executor:
+        for function in system.index, functools.partial(System.index, system):
+            assert [*run(pool, executor, function, items)] == [*map(function, items)]
+
+
+def test_each_worker_has_its_own_name_and_number():
+    def identify(_):
+        process = multiprocessing.current_process()
+        return process.name, process._identity
+
+    with Pool(2, maxtasksperchild=1) as pool:
+        workers = pool.map(identify, range(3), 1)
+    assert len(set(workers)) == 3
+    assert all(name.endswith(f"-{number}") for name, (number,) in workers)
+
+
+def test_a_worker_of_joblib_has_a_number():
+    joblib = pytest.importorskip("joblib")
+    from zmesh.util.joblib import register_ray
+
+    register_ray()
+    identify = joblib.delayed(lambda: multiprocessing.current_process()._identity)
+    assert all(joblib.Parallel(2, backend="ray")(identify() for _ in range(4)))
+
+
+def test_an_executor_takes_the_arguments_of_the_original():
+    with zmesh.Executor(1, multiprocessing.get_context("spawn"), time.sleep, (0,)) as executor:
+        assert executor.submit(abs, -1).result() == 1
+
+
+def test_the_error_of_a_timeout_can_be_imported_with_the_pool():
+    with Pool(1) as pool, pytest.raises(TimeoutError):
+        pool.apply_async(time.sleep, (60,)).get(0.01)
