@@ -235,6 +235,7 @@ class Node:
             disk_bytes_max=spill.bytes_max,
             unmap=self._unmap,
             has_memory=lambda: gauge.read(0) < steady_at,
+            node=self.node_id,
         )
 
     def _create_recordings(self, settings: dict[str, Any]) -> Recordings:

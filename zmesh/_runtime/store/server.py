@@ -33,7 +33,7 @@ from zmesh._runtime.store.channel import receive
 from zmesh._runtime.store.extents import Extent, Extents
 from zmesh._runtime.store.leases import LIFELINE_MISSING, Leases, Lessee
 from zmesh._runtime.store.spill_files import SpillDisk, Spilled, restore
-from zmesh._wire.ids import PeerID
+from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages.store import FULL, GONE
 
 NEIGHBOURS_MAX = 32  # the maximum number of segments in one SlotsReply
@@ -94,6 +94,7 @@ class SegmentServer:
         unmap: called with (peer, segments) to ask a process to unmap the segments. The process replies with a
             ClosedNotice or a BusyNotice.
         has_memory: returns whether the host has enough memory for private copies of segments that do not fit.
+        node: only its clients are served. Those of a former node at the same path would never be cleaned up.
     """
 
     def __init__(
@@ -106,8 +107,9 @@ class SegmentServer:
         disk_bytes_max: int = 0,
         unmap: Callable[[PeerID, list[int]], None] = lambda peer, segments: None,
         has_memory: Callable[[], bool] = lambda: True,
+        node: NodeID = b"",
     ) -> None:
-        self._path = path
+        self._path, self._node = path, node
         self._extents = Extents(capacity_bytes, close)
         self._leases = Leases(unmap)
         self._disk = disk
@@ -431,7 +433,7 @@ class SegmentServer:
         number, request = protocol.decode_request(data)
         peer, lessee = connection.peer, connection.lessee
         match request:
-            case protocol.HelloRequest() if not peer:
+            case protocol.HelloRequest() if not peer and request.peer.startswith(self._node):
                 connection.peer = lessee.peer = request.peer
                 capacity_bytes, packed_bytes_max = self.accounting.capacity_bytes, self._extents.packed_bytes_max
                 hello = protocol.HelloReply(capacity_bytes, packed_bytes_max, accepts_locks=True)
