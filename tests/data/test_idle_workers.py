@@ -97,6 +97,31 @@ def test_an_error_among_helping_actors_names_its_row():
     until(lambda: not live_actors())
 
 
+class DyingHelper(SlowAtTheEnd):
+    last = None
+
+    def __call__(self, row):
+        if row["id"] > 900 and self.last != 900:
+            os._exit(1)
+        self.last = min(900, row["id"])
+        return super().__call__(row)
+
+
+def test_an_actor_takes_back_the_calls_of_a_helper_that_dies():
+    rows = data.range(1000).map(DyingHelper, concurrency=2, max_restarts=0).take_all()
+    assert [row["id"] for row in rows] == [*range(1000)]
+
+
+def test_a_generator_may_yield_more_than_a_block(monkeypatch):
+    def frames(row):
+        slowly(row)
+        yield from ({"id": row["id"], "frame": bytes(10_000)} for _ in range(1 if row["id"] < 6 else 100))
+
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 200_000)
+    rows = data.range(12, override_num_blocks=1).flat_map(frames).take_all()
+    assert [row["id"] for row in rows] == [*range(6), *np.repeat(range(6, 12), 100)]
+
+
 def test_a_call_may_wait_for_a_task_that_needs_all_cpus():
     def nested(row):
         return slowly(row) if row["id"] % 40 < 37 else zmesh.get(zmesh.remote(num_cpus=3)(slowly).remote(row))

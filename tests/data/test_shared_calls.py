@@ -5,6 +5,7 @@ To try other seeds: `ZMESH_SEEDS=100:2000 pytest tests/data/test_shared_calls.py
 
 import contextlib
 import itertools
+import math
 import os
 import random
 import threading
@@ -101,9 +102,9 @@ def always_helped(rng, moved):
             memory = shared_calls.memories_of(self.steps)[chunk.step]
             return zmesh.put(zmesh.get(zmesh.put(chunk)).run(self.steps, memory, is_helper=True)), None
 
-    def create_sharer(sharer, steps, index, task, _, memories, reads_ahead, create=shared_calls.Sharer.__init__):
-        memories[index].first_call_s = 0.0
-        create(sharer, steps, index, task, lambda: Helpers(steps), memories, reads_ahead)
+    def create_sharer(sharer, steps, index, task, _, memory, create=shared_calls.Sharer.__init__):
+        memory.first_call_s = 0.0
+        create(sharer, steps, index, task, lambda: Helpers(steps), memory)
         sharer._call_s = 1e-4
 
     with pytest.MonkeyPatch.context() as patch:
@@ -155,8 +156,31 @@ def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch, tmp_path):
 
     expected = outcome_of(build())
     with always_helped(rng, moved):
-        assert outcome_of(build()) == expected
+        checks, check = [], chain._ChainInput.is_reproducible.fget
+        spy = property(lambda source: checks.append(check(source)) or checks[-1])
+        monkeypatch.setattr(chain._ChainInput, "is_reproducible", spy)
+        outcome = outcome_of(build())
+        if not all(checks):  # the output has outgrown its prediction and its block, which then may end elsewhere
+            chain.READ_AHEAD_MARGIN = math.inf
+            outcome = outcome_of(build())
+        assert outcome == expected
     assert moved or len(expected) == 3 or not any(rows != "[]" for _, rows in expected[0])
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_a_block_that_outgrows_its_prediction_is_stored_and_repeats_no_call(monkeypatch, tmp_path):
+    def grow(row):
+        with open(f"{directory}/{row['id']}", "x"):
+            return row | {"data": bytes(1000 * (row["id"] >= 150))}
+
+    directory, stored, store = str(tmp_path), [], chain._store_replicated
+    monkeypatch.setattr(chain, "_store_replicated", lambda table: stored.append(len(table)) or store(table))
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
+    with always_helped(random.Random(0), []):
+        chain.READ_AHEAD_MARGIN, shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 0.01, 1000, lambda *_: True
+        rows = data.range(400, override_num_blocks=1).map(grow).take_all()
+    assert [row["id"] for row in rows] == [*range(400)]
+    assert sum(stored) == 400
 
 
 @pytest.mark.usefixtures("two_cpus")

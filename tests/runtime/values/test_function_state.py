@@ -1,7 +1,6 @@
 """Which calls count as changing the variables of their function."""
 
 import functools
-import math
 import random
 import sys
 import threading
@@ -10,7 +9,6 @@ import types
 import numpy as np
 import pytest
 
-from zmesh._runtime.values import function_state
 from zmesh._runtime.values.function_state import FunctionState
 
 CHANGING = [
@@ -63,7 +61,6 @@ def test_a_change_of_the_variables_is_detected(source, monkeypatch, tmp_path):
     exec(source, namespace := {"__name__": "__main__", "np": np, "helpers": helpers, **modules})
     state = FunctionState(namespace["f"])
     state.extend()
-    monkeypatch.setattr(function_state, "CHECK_SHARE", math.inf)
     assert not state.has_changed()
     for _ in range(2):
         namespace["f"]()

@@ -12,15 +12,14 @@ import sys
 import types
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from time import perf_counter
+from time import thread_time
 from typing import Any
 
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values.code_names import global_names
-from zmesh._runtime.values.snapshots import RecordingPickler, record_of
+from zmesh._runtime.values.snapshots import Record, RecordingPickler, record_of
 
 SMALL_BYTES, LARGE_BYTES = 64 << 10, 32 << 20
-CHECK_SHARE = 0.05
 ITEMS_MAX = 32  # a large collection of up to this many items, such as a dict of models, is compared item by item
 
 Getter = Callable[[], Any]
@@ -30,7 +29,9 @@ class FunctionState:
     """The variables that some functions or other values reach, as they are now."""
 
     def __init__(self, *values: Any) -> None:
-        self._variables: list[_Variable | _Collection] = []
+        self._variables: list[_Variable] = []
+        self._large: list[tuple[Any, Record]] = []
+        self.check_s = 0.0  # how long it takes to compare those
         self._visited: dict[int, Any] = {}
         self._collections: list[Any] = []  # not yet watched
         self._imports: dict[str, set[str]] = {}  # {a module that a function may import: the names that it may use}
@@ -59,14 +60,20 @@ class FunctionState:
 
     def extend(self) -> bool:
         """Also watch the modules that calls have imported, and large collections. Return whether any are new."""
-        count = len(self._variables)
+        count = len(self._variables) + len(self._large)
         self._watch([])
-        self._variables += [collection for collection in map(_Collection, self._collections) if collection.record]
-        self._collections.clear()
-        return len(self._variables) > count
+        while self._collections:
+            value, began_s = self._collections.pop(), thread_time()
+            if record := record_of(value, LARGE_BYTES, _LargePickler):
+                self._large.append((value, record))
+                self.check_s += thread_time() - began_s
+        return len(self._variables) + len(self._large) > count
 
-    def has_changed(self) -> bool:
-        """Return whether any variable differs from what it was."""
+    def has_changed(self, *, quickly: bool = False) -> bool:
+        """Return whether any variable differs from what it was. `quickly` skips the contents of large collections."""
+        for value, before in () if quickly else self._large:
+            if (record := record_of(value, before.size, _LargePickler)) is None or record.parts != before.parts:
+                return True
         return any(variable.has_changed() for variable in self._variables)
 
 
@@ -97,23 +104,6 @@ class _Pickler(RecordingPickler):
         if reduced is NotImplemented and hasattr(type(value), "nbytes") and value.nbytes > self.bytes_max:
             raise OverflowError("pickling a mapped array would read its whole file")
         return reduced
-
-
-class _Collection:
-    """A large array or built-in collection. It is compared for at most CHECK_SHARE of the time."""
-
-    def __init__(self, value: Any) -> None:
-        self._value, self._due_s = value, 0.0
-        self.record = record_of(value, LARGE_BYTES, _LargePickler)
-
-    def has_changed(self) -> bool:
-        if self.record is None or (began_s := perf_counter()) < self._due_s:
-            return False
-        record = record_of(self._value, LARGE_BYTES, _LargePickler)
-        if record is None or record.parts != self.record.parts:
-            return True
-        self._due_s = began_s + (perf_counter() - began_s) / CHECK_SHARE
-        return False
 
 
 class _LargePickler(_Pickler):

@@ -24,7 +24,7 @@ from zmesh.data._engine import allocators, blocks, kernels
 from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.execution import missing_columns
-from zmesh.data._engine.execution.read_ahead import BARRIER, MispredictionError, fenced, is_reading_ahead
+from zmesh.data._engine.execution.read_ahead import BARRIER, fenced, is_reading_ahead
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.steps import (
@@ -42,6 +42,7 @@ from zmesh.data._engine.task_context import (
     column_reports,
     last_file,
 )
+from zmesh.runtime_context import get_runtime_context
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
 READ_AHEAD_MARGIN = 8  # a slice is fed early only if the output of each row could be this many times larger
@@ -107,6 +108,7 @@ class _ChainInput:
         self._size_of = allocators.copied_size_of if has_helpers else allocators.size_of
         self._row_bytes = 0.0  # the output for each input row, when no input was last pending
         self._predicted_bytes_max = math.inf  # up to this output, the slices that were fed early are the right ones
+        self._has_mispredicted = False
         self.output_bytes = 0
         self.rest: int | None = None
 
@@ -139,11 +141,17 @@ class _ChainInput:
                 fed_rows += min(slice_rows, len(remaining))
                 remaining = remaining.slice(slice_rows)
 
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether the block ends where it would in another attempt, which feeds no slice early."""
+        return not self._has_mispredicted or self.output_bytes < self._block_bytes
+
     def _barriers(self, fed_rows: int, rows: int) -> Iterator[Any]:
         """Hold up a step that reads ahead, unless its pending output is too small to affect the next `rows` rows."""
         while is_reading_ahead():
             bytes_max = min(self._predicted_bytes_max, self._block_bytes * fed_rows / max(1, fed_rows + rows))
-            if 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max:
+            is_small = 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max
+            if is_small and not get_runtime_context().get_attempt_number():
                 self._predicted_bytes_max = bytes_max
                 return
             yield BARRIER
@@ -159,8 +167,7 @@ class _ChainInput:
                 buffered.append(_BufferedTable(part, part_bytes, last_file()))
                 total_bytes, buffered_bytes = total_bytes + part_bytes, buffered_bytes + part_bytes
                 self.output_bytes = max(self.output_bytes, total_bytes)
-                if self.output_bytes >= self._predicted_bytes_max:
-                    raise MispredictionError
+                self._has_mispredicted |= self.output_bytes >= self._predicted_bytes_max
                 while buffered_bytes > self._max_bytes and len(buffered) > 1:
                     ends = list(itertools.accumulate(entry.bytes for entry in buffered))
                     count = max(1, bisect.bisect_right(ends, self._block_bytes))
@@ -234,6 +241,7 @@ def run_chain(
                     error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
             raise
     assert last is not None
+    keeps = keeps or not source.is_reproducible
     if diagnostics.skipped and not (outputs or len(last)):
         report_caught("all rows of a block were skipped because of errors")
     outputs.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))

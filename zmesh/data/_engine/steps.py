@@ -394,7 +394,7 @@ class BatchStep(UdfStep):
                 if original is not None and (layout := layout_of(result, original)) is not None:
                     outcome = Outcome([], (layout, {name: values.copy() for name, values in result.items()}))
                 tables = (blocks.copy(table, size_of(table)) for table in self._tables(source, result))
-                collect(outcome.values, tables, result, task)
+                outcome = outcome._replace(remainder=collect(outcome.values, tables, result, task))
             except Exception as error:
                 outcome = Outcome(outcome.values, (None, None), error)
             yield outcome
@@ -504,16 +504,19 @@ class RowStep(UdfStep):
     def outcomes(self, run: GroupRun, task: TaskContext) -> Iterator[Outcome]:
         """Yield the rows of each call. For each, the details name the columns that still have their input cell."""
         for row in RowInput(run.table).rows:
-            cells, values, error = dict(row), list[Any](), None
+            cells, values, error, remainder = dict(row), list[Any](), None, None
             try:
                 result = self.function(row, *self.args, **self.kwargs)
-                collect(
-                    values, map(_copied, _checked_rows(result) if self.kind == FLAT_MAP else [result]), result, task
-                )
+                rows = map(_copied, _checked_rows(result) if self.kind == FLAT_MAP else [result])
+                remainder = collect(values, rows, result, task)
             except Exception as raised:
                 error = raised
             values = [*map(bool, values)] if self.kind == FILTER else values
-            yield Outcome(values, [_kept_cells(cells, value) for value in values], error)
+            details: Iterable[list[str]] = [_kept_cells(cells, value) for value in values]
+            if remainder is not None:
+                remainder, later = itertools.tee(remainder)
+                details = itertools.chain(details, map(partial(_kept_cells, cells), later))
+            yield Outcome(values, details, error, remainder)
 
     def _outputs(self, calls: Iterator[tuple[Any, Callable[[], Any]]], task: TaskContext, first: int) -> Iterator[Any]:
         """Yield the function's output rows for a table or, for a filter, whether each row is kept."""

@@ -6,12 +6,14 @@ further helpers and the next such ref.
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from time import monotonic
 from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
 
 CHUNKS_PER_ACTOR = 2  # the second keeps a helper busy while the borrower makes calls itself
+ABSENT_S = 5.0  # a helper that is not running for this long is given up: it may have no host on which to restart
 
 
 @dataclass(eq=False)
@@ -48,6 +50,8 @@ class BorrowedActors:
     def __init__(self, update: Any) -> None:
         self._update = update
         self._chunks: dict[Any, list[Any]] = {}  # {actor: the refs of its unfinished chunks}
+        self._seen_s: dict[Any, float] = {}  # when each was first called, or last seen running
+        self._stranded: set[Any] = set()  # the chunks of actors that were given up
 
     def capacity(self) -> int | None:
         """Return how many chunks may be in flight."""
@@ -55,6 +59,12 @@ class BorrowedActors:
             while self._update is not None and api.wait([self._update], timeout=0)[0]:
                 actors, self._update = api.get(self._update)
                 self._chunks |= {actor: [] for actor in actors}
+        for actor, seen_s in [*self._seen_s.items()]:
+            if internal.node_of_actor(actor):
+                self._seen_s[actor] = monotonic()
+            elif monotonic() > seen_s + ABSENT_S:
+                del self._seen_s[actor]
+                self._stranded.update(self._chunks.pop(actor))
         return CHUNKS_PER_ACTOR * len(self._chunks)
 
     def submit(self, *args: Any) -> Any:
@@ -64,10 +74,13 @@ class BorrowedActors:
             finished = {*api.wait(refs, num_returns=len(refs), timeout=0, fetch_local=False)[0]} if refs else ()
         self._chunks = {actor: [ref for ref in refs if ref not in finished] for actor, refs in self._chunks.items()}
         actor = min(self._chunks, key=lambda actor: len(self._chunks[actor]))
-        report, unused = actor.work.options(num_returns=2).remote(*args)
+        report, unused = actor.work.options(num_returns=2, max_task_retries=0).remote(*args)
         self._chunks[actor].append(report)
+        self._seen_s.setdefault(actor, monotonic())
         return report, unused
 
     def take_back(self, ref: Any) -> bool:
-        """Return False, because only actors without other work get chunks."""
-        return False
+        """Cancel a chunk if its actor was given up, and return whether it was."""
+        if is_stranded := ref in self._stranded:
+            api.cancel(ref)
+        return is_stranded

@@ -20,10 +20,6 @@ BARRIER: Any = pa.Table.from_batches([], pa.schema([]))  # built-in steps pass o
 _local = threading.local()
 
 
-class MispredictionError(Exception):
-    """A step has read ahead, and its output has then grown so much that the source might have fed it other slices."""
-
-
 def is_reading_ahead() -> bool:
     """Return whether a step that is asking for input has yet to process earlier input."""
     return getattr(_local, "is_ahead", False)

@@ -12,14 +12,15 @@ import bisect
 import functools
 import itertools
 import os
+import pickle
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from time import perf_counter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from zmesh._api import functions as api
 from zmesh._api import internal
@@ -27,14 +28,15 @@ from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
-from zmesh.data._engine.execution.read_ahead import BARRIER, MispredictionError, Window
+from zmesh.data._engine.execution.read_ahead import BARRIER, Window
 from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
-from zmesh.exceptions import SerializationError
+from zmesh.exceptions import ActorError, GetTimeoutError, SerializationError
 
 SAMPLE_S = 0.05  # the calls of this much time give an estimate; a chunk is meant to take as long
 OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls are offered again
 # A call is worth moving if it takes longer than this, plus the time for its input and output at this rate.
 CALL_MIN_S, BYTES_PER_S = 0.0005, 10e6
+CHECK_SHARE = 0.1  # of a chunk's time
 OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever workers have taken all
 OFFERS_MAX = 8  # for each CPU. Those after a long call stay unread until it ends
 WINDOW_CHUNKS = 32  # a step reads ahead until it has this many chunks for each CPU
@@ -51,26 +53,25 @@ class Outcome(NamedTuple):
     values: list[Any]
     details: Any = None
     error: Any = None
-    is_abandoned: bool = False  # the task must make this call again
+    remainder: Iterator[Any] | None = None  # of a generator whose values would not fit into memory
+    is_abandoned: bool = False  # a helper cannot return that remainder, so the task must make the call again
 
     def replay(self) -> Iterator[Any]:
         """Yield the values, and then raise the error."""
         yield from self.values
+        yield from self.remainder or ()
         if self.error is not None:
             raise internal.unpack_error(self.error) if type(self.error) is bytes else self.error
 
 
-class _TooLarge(BaseException):  # not an error of the call
-    pass
-
-
-def collect(values: list[Any], outputs: Iterable[Any], result: Any, task: TaskContext) -> None:
-    """Add a call's outputs to `values`. If its result is a generator of more than a block, the task must stream it."""
+def collect(values: list[Any], outputs: Iterator[Any], result: Any, task: TaskContext) -> Iterator[Any] | None:
+    """Add a call's outputs to `values`. If its result is a generator of more than a block, return the remainder."""
     nbytes = 0
     for value in outputs:
         values.append(value)
         if isinstance(result, Iterator) and (nbytes := nbytes + _size_of_value(value)) > task.max_bytes:
-            raise _TooLarge
+            return outputs
+    return None
 
 
 class StepMemory:
@@ -79,6 +80,11 @@ class StepMemory:
     def __init__(self, *variables: Any) -> None:
         self.state = internal.FunctionState(*variables)
         self.first_call_s: float | None = None
+
+    @property
+    def extra_s(self) -> float:
+        """How much longer a chunk must take, because the function's large variables are compared after each."""
+        return self.state.check_s / CHECK_SHARE
 
 
 def memories_of(steps: Sequence[Any]) -> dict[int, StepMemory]:
@@ -102,13 +108,11 @@ class Chunk(NamedTuple):
         memory.state.extend()
         step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
         with collect_diagnostics() as diagnostics:
-            try:
-                for outcome in (outcome for run in self.inputs for outcome in step.outcomes(run, self.task)):
-                    outcomes.append(outcome)
-                    if perf_counter() > began_s + OVERRUN_S or outcome.error is not None:
-                        break
-            except _TooLarge:
-                outcomes.append(Outcome([], is_abandoned=True))
+            for outcome in (outcome for run in self.inputs for outcome in step.outcomes(run, self.task)):
+                outcomes.append(Outcome([], is_abandoned=True) if outcome.remainder and is_helper else outcome)
+                is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
+                if is_late or outcome.error is not None or outcome.remainder:
+                    break
         seconds, failure = perf_counter() - began_s, None
         if (error := outcomes[-1].error) is not None and is_helper:
             outcomes[-1] = outcomes[-1]._replace(error=internal.pack_error(error, step.name, os.getpid()))
@@ -134,7 +138,12 @@ def _size_of_value(value: Any) -> int:
     if isinstance(value, dict | list | tuple):
         return 8 + sum(map(_size_of_value, value.values() if isinstance(value, dict) else value[:1000]))
     nbytes = getattr(value, "nbytes", None)
-    return nbytes if type(nbytes) is int else sys.getsizeof(value)
+    if type(nbytes) is int:
+        return nbytes
+    if type(value).__module__ != "builtins":  # such as an image
+        with suppress(Exception):
+            return len(pickle.dumps(value))
+    return sys.getsizeof(value)
 
 
 class _Calls:
@@ -173,10 +182,9 @@ class Sharer:
         index: int,
         task: TaskContext,
         helpers: Callable[[], Any],
-        memories: dict[int, StepMemory],
-        reads_ahead: bool,
+        memory: StepMemory,
     ) -> None:
-        self._memories, self._memory, self._reads_ahead = memories, memories[index], reads_ahead
+        self._memory = memory
         self._genuine: set[tuple[str, str]] = set()  # the failures of helpers that have recurred here
         self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
@@ -215,11 +223,9 @@ class Sharer:
             next(outcomes, None)  # it ends the sample
 
     def _may_read_ahead(self) -> bool:
-        """Reading ahead changes the order of the calls of different steps, and may make the task start again."""
-        self._reads_ahead = self._reads_ahead and not any(
-            memory.state.has_changed() for memory in self._memories.values()
-        )
-        return self._reads_ahead and self._is_stateless()
+        """Reading ahead changes the order of the calls of different steps, which matters if they share variables."""
+        self._is_off = self._memory.state.has_changed(quickly=True)
+        return not self._is_off
 
     def _kept(self, run: GroupRun) -> GroupRun:
         """Copy the output of an earlier function, which may reuse its arrays."""
@@ -231,7 +237,7 @@ class Sharer:
         return int(self._helpers().capacity() or sum(internal.node_cpus().values()))
 
     def _chunk_calls(self) -> int:
-        return max(1, int(SAMPLE_S / max(self._call_s, 1e-6)))
+        return max(1, int((SAMPLE_S + self._memory.extra_s) / max(self._call_s, 1e-6)))
 
     def _is_stateless(self) -> bool:
         """Return whether calls have left all variables unchanged. One that is newly watched needs another sample."""
@@ -245,7 +251,7 @@ class Sharer:
         while done < count:
             # A helper's first call may take as long as the first in this process did.
             saved_s = (count - done - 1) * self._call_s
-            is_worthwhile = saved_s > max(0.0, (self._memory.first_call_s or 0.0) - self._call_s)
+            is_worthwhile = saved_s > max(self._memory.extra_s, (self._memory.first_call_s or 0.0) - self._call_s)
             if is_worthwhile and self._may_offer(calls) and self._is_stateless():
                 for outcome in self._share(calls, done):
                     done += 1
@@ -339,7 +345,7 @@ class Sharer:
 
     def _offers_allowed(self) -> float:
         """Return how many chunks may be unread. Their output is outside the execution's memory budget."""
-        chunk_bytes = self._output_bytes * max(1.0, SAMPLE_S / max(self._call_s, 1e-6))
+        chunk_bytes = self._output_bytes * self._chunk_calls()
         return min(self._offers_max, max(2, self._task.max_bytes / max(1.0, chunk_bytes)))
 
     def _offer_remainder(self, offers: deque[_Offer], done: _Offer) -> None:
@@ -362,10 +368,11 @@ class Sharer:
     def _submit(self, calls: _Calls, offers: deque[_Offer]) -> None:
         """Make further offers available to helpers, as many as may run at once."""
         waiting = [offer for offer in offers if offer.ref is None and offer.outcomes is None and not self._is_off]
-        if capacity := self._helpers().capacity():
-            del waiting[:1]  # actors give nothing back, so one is left for this process
-        if limit := capacity or self._task.calls_max:
-            del waiting[limit - sum(offer.ref is not None for offer in offers) :]
+        in_flight = sum(offer.ref is not None for offer in offers)
+        if (capacity := self._helpers().capacity()) is not None:
+            waiting = waiting[1:][: max(0, capacity - in_flight)]  # actors give nothing back, so one is left over
+        elif self._task.calls_max:
+            del waiting[self._task.calls_max - in_flight :]
         for offer in waiting:
             chunk = self._chunk(calls, offer)
             inputs = [GroupRun(blocks.compact(run.table), run.places) for run in chunk.inputs]
@@ -379,8 +386,9 @@ class Sharer:
 
     def _receive(self, calls: _Calls, offer: _Offer) -> Report:
         try:
-            with internal.keeping_cpu():
-                report: Report = api.get(offer.ref)
+            report = _fetch(offer.ref)
+        except ActorError:
+            return self._run_here(calls, offer)
         except SerializationError:  # the function returns something that can be converted, but not pickled
             self._is_off = True
             return self._run_here(calls, offer)
@@ -400,10 +408,16 @@ class Sharer:
             self._call_s, self._output_bytes = (
                 total / len(report.outcomes) for total in (report.seconds, report.nbytes)
             )
-        if report.outcomes[-1].is_abandoned:
+        if report.outcomes[-1].is_abandoned or report.outcomes[-1].remainder:
             self._output_bytes = self._task.max_bytes + 1
         for warning in report.warnings:
             record_warning(*warning)
+
+
+def _fetch(ref: Any) -> Report:
+    with suppress(GetTimeoutError), internal.keeping_cpu():
+        return cast(Report, api.get(ref, timeout=LEND_AFTER_S))
+    return cast(Report, api.get(ref))  # it may have to be recomputed, on this CPU
 
 
 def _withdraw(offers: Iterable[_Offer]) -> None:
@@ -414,24 +428,15 @@ def _withdraw(offers: Iterable[_Offer]) -> None:
         offer.ref = offer.outcomes = None
 
 
-def run_with_help(
-    run: Callable[[], Any],
-    steps: Sequence[Any],
-    task: TaskContext,
-    create_helpers: Callable[[], Any],
-    memories: dict[int, StepMemory],
-) -> Any:
-    """Call `run`, which loads a piece and runs the steps over it, while their user functions may get help."""
+@contextmanager
+def sharing_calls(
+    steps: Sequence[Any], task: TaskContext, create_helpers: Callable[[], Any], memories: dict[int, StepMemory]
+) -> Iterator[None]:
+    """Within this block, the user functions of the steps that have a memory may get help."""
     helpers, outer = functools.cache(create_helpers), getattr(_local, "sharers", {})
-
-    def attempt(reads_ahead: bool) -> Any:
-        _local.sharers = {id(steps[i]): Sharer(steps, i, task, helpers, memories, reads_ahead) for i in memories}
-        return run()
-
+    _local.sharers = {id(steps[index]): Sharer(steps, index, task, helpers, memories[index]) for index in memories}
     try:
-        with suppress(MispredictionError):
-            return attempt(reads_ahead=True)
-        return attempt(reads_ahead=False)
+        yield
     finally:
         _local.sharers = outer
 

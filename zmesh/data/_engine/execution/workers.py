@@ -21,7 +21,7 @@ from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
 )
-from zmesh.data._engine.execution.shared_calls import Chunk, StepMemory, memories_of, run_with_help
+from zmesh.data._engine.execution.shared_calls import Chunk, StepMemory, memories_of, sharing_calls
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     load_pieces,
@@ -55,14 +55,10 @@ class ChainActor:
                 self._is_instantiated = True
         if isinstance(parts, Chunk):
             return parts.run(self._steps, StepMemory(), is_helper=True), None
-
-        def run() -> Any:
-            return run_chain(self._steps, load_pieces(parts, tables), task, self._rows_max, keeps=self._keeps)
-
-        if not (loans and self._steps[0].may_share_calls):
-            return run()
         # The instance's variables are not watched, because any actor of a pool may get any rows.
-        return run_with_help(run, self._steps, task, partial(BorrowedActors, *loans), {0: StepMemory()})
+        memories = {0: StepMemory()} if loans and self._steps[0].may_share_calls else {}
+        with sharing_calls(self._steps, task, partial(BorrowedActors, *loans), memories):
+            return run_chain(self._steps, load_pieces(parts, tables), task, self._rows_max, keeps=self._keeps)
 
 
 @dataclass(slots=True, eq=False)
@@ -81,17 +77,14 @@ class ChainFunction:
         if not self.has_run:
             self.has_run = True
             allocators.reset()
-
-        def run() -> Any:
-            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
-
         if (retries := getattr(self, "helper_retries", None)) is None:  # a driver of an earlier release sends none
-            return run()
+            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
         if self.memories is None:
             self.memories = memories_of(self.steps)
         if isinstance(parts, Chunk):
             return parts.run(self.steps, self.memories[parts.step], is_helper=True), None
-        return run_with_help(run, self.steps, task, partial(internal.HelperTasks, retries), self.memories)
+        with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
+            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
 
 
 class TaskPool:
