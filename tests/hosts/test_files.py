@@ -315,7 +315,9 @@ def test_what_the_program_removes_with_a_command_does_not_come_back(cluster, com
         ("save('large', text)", ""),
         ("os.system(f'echo {text} > large')", ""),
         ("subprocess.run(['sh', 'append.sh', text])", "files.conflict"),
-        ("import h5py; h5py.File('large', 'w')[text] = 1", "files.replaced"),
+        ("import h5py; h5py.File('large', 'w')[text] = 1", ""),
+        ("import h5py; h5py.File('large', 'a')[text] = 1", "files.conflict"),
+        ("import h5py; h5py.File(h5py.h5f.create(b'large'))[text] = 1", "files.conflict"),
         ("subprocess.run(['tee', '-a', 'large'], input=text.encode(), stdout=subprocess.DEVNULL)", "files.replaced"),
     ],
 )

@@ -18,7 +18,7 @@ Observer = Callable[..., None]
 
 SEEN_MAX = 100_000
 _IGNORED = AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError
-_OPEN_ALIASES = (("io", "open"), ("tarfile", "bltn_open"), ("bz2", "_builtin_open"))
+_OPEN, _OS_OPEN, _OPEN_CODE = sys.modules["_io"].open, os.open, io.open_code
 
 
 def notify(observer: Observer, /, *args: Any, **kwargs: Any) -> None:
@@ -150,17 +150,39 @@ def observe_open(observer: Observer, on_missing: Observer | None = None, seen: S
 
 @contextlib.contextmanager
 def observing_open(observer: Observer) -> Iterator[None]:
-    """Observe `open` during a block. A module that takes the wrapper meanwhile keeps calling the observer."""
-    places = [(vars(builtins), "open")]
-    places += [(vars(sys.modules[module]), name) for module, name in _OPEN_ALIASES if module in sys.modules]
-    originals = [namespace.get(name) for namespace, name in places]
-    observe_open(observer)
-    wrapper = builtins.open
-    for namespace, name in places:
-        namespace[name] = wrapper
+    """Observe `open`, `os.open` and `io.open_code` during a block, also where modules have stored them.
+
+    The observer is given the frame, the path and a mode. A module that takes a wrapper meanwhile keeps calling it.
+    """
+
+    def with_mode(frame: types.FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+        observer(frame, file, mode)
+
+    def with_flags(frame: types.FrameType, path: Any, flags: int = 0, *_: Any, dir_fd: Any = None, **__: Any) -> None:
+        if dir_fd is None:
+            observer(frame, path, "w" if flags & os.O_ACCMODE else "r")
+
+    _OPEN.__module__ = _OPEN_CODE.__module__ = "_io"  # see `observe_open`
+    wrappers = {id(one): _ObservedBuiltin(one, "builtins", with_mode, None) for one in (_OPEN, builtins.open)}
+    wrappers[id(_OPEN_CODE)] = _ObservedBuiltin(_OPEN_CODE, "io", with_flags, None)
+    wrappers[id(_OS_OPEN)] = os_open = _ObservedBuiltin(_OS_OPEN, "os", with_flags, None)
+    places = [(at, name, value) for at in _namespaces() for name, value in at.copy().items() if id(value) in wrappers]
+    os.supports_dir_fd.add(os_open)
+    for namespace, name, original in places:
+        namespace[name] = wrappers[id(original)]
     try:
         yield
     finally:
-        for (namespace, name), original in zip(places, originals, strict=True):
-            if namespace[name] is wrapper:
+        for namespace, name, original in places:
+            if namespace.get(name) is wrappers[id(original)]:
                 namespace[name] = original
+        os.supports_dir_fd.discard(os_open)
+
+
+def _namespaces() -> Iterator[dict[Any, Any]]:
+    """Yield the places that may hold a function that opens files, except for those in which pickle looks for it."""
+    for name, module in sys.modules.copy().items():
+        if type(module) is types.ModuleType and name not in ("_io", os.name, __name__):  # `vars` loads a lazy module
+            yield vars(module)
+    with contextlib.suppress(KeyError, AttributeError):  # for `loadtxt` and `genfromtxt`
+        yield sys.modules["numpy.lib._datasource"]._file_openers._file_openers

@@ -223,3 +223,4 @@ def _map_again(path: str, identity: Any, offset: int, nbytes: int, cls: Any, lay
 
 
 _identity.__module__ = _map_again.__module__ = _RELEASED_PATH
+sys.modules[_RELEASED_PATH] = sys.modules[__name__]  # cloudpickle sends a function by value if its module is not there

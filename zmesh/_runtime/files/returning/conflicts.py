@@ -16,13 +16,15 @@ from zmesh._runtime.files.sending.originals import Originals
 from zmesh._runtime.program.files import is_below
 
 _SQLITE_HEADER = b"SQLite format 3\0"  # Source: https://www.sqlite.org/fileformat.html
+_HDF5_HEADER = b"\x89HDF\r\n\x1a\n"
 # The beginnings of the formats that cannot be extended: torch.save, safetensors, Parquet, Arrow, PNG, JPEG and MP4.
 _WRITTEN_WHOLE = rb'(?s)PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"|PAR1|ARROW1|\x89PNG|\xff\xd8\xff|.{4}ftyp'
 
 
 def builds_on_earlier(version: Version) -> bool:
     """Return whether a file would have included its earlier contents, if its host had had them."""
-    return version.is_read or version.is_appended or (not version.is_written and is_database(version.staged))
+    is_updated_in_place = not version.is_written and _header(version.staged).startswith((_SQLITE_HEADER, _HDF5_HEADER))
+    return version.is_read or version.is_appended or is_updated_in_place
 
 
 def is_from_scratch(version: Version) -> bool:
