@@ -15,6 +15,7 @@ from zmesh._api import internal
 from zmesh._api.cluster import host_name
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._version import __version__
+from zmesh._wire.versions import lists_packages
 from zmesh.exceptions import MeshError
 from zmesh.watch._ids import display_names
 
@@ -119,7 +120,7 @@ def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]])
     names = display_names([(member["name"], host_name(member), member["address"]) for member, _ in answers])
     workers = [(name, reply) for name, (_, reply) in zip(names, answers, strict=True)]
     installed = {"this command": internal.installed_versions()}
-    installed |= {host: reply["packages"] for host, reply in workers if "packages" in reply}
+    installed |= {host: reply["packages"] for host, reply in workers if lists_packages(reply)}
     differing: list[str] = []
     missing: dict[tuple[str, ...], list[str]] = {}  # the distributions, by the places that lack them
     for name in sorted({name for versions in installed.values() for name in versions} - {"zmesh"}):
@@ -133,7 +134,7 @@ def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]])
     advice = "tasks that import these may give other results on each host: install the same versions everywhere, for "
     advice += "example with `zmesh up --hosts HOSTS --install`"
     notes = [f"not installed for {', '.join(at)}: {', '.join(names)}" for at, names in missing.items()]
-    if older := [host for host, reply in workers if "packages" not in reply]:
+    if older := [host for host, reply in workers if not lists_packages(reply)]:
         notes.append(f"not listed by the earlier zmesh of {', '.join(older)}")
     checks = [_check("packages", "warning", "\n".join(differing), advice)] if differing else []
     checks += _check_conda(workers)

@@ -327,7 +327,6 @@ def test_only_the_table_of_capabilities_tests_versions():
         "zmesh._options.uv_projects",  # the versions of other packages
         "zmesh.data._identity.released_expressions",  # the release whose cache key is wanted, not that of a peer
         "zmesh.data._identity.released_plans",  # likewise
-        "zmesh.data.dataset",  # likewise
     )
     modules = [module for module in FILES if not is_allowed(module, (*exempt, "tests"))]
     assert [f"{module}:{line}" for module in modules for line in version_tests(tree_of(module))] == []
@@ -335,10 +334,11 @@ def test_only_the_table_of_capabilities_tests_versions():
 
 def test_the_data_engine_has_no_loose_modules_except_those_that_pickles_name():
     """Earlier releases look for these at their released paths. A new module belongs in a folder."""
-    released = """aliases allocators arithmetic arrow_numpy batch_formats blocks chain columns exchange grouping joins
+    shared = "aliases"  # no pickle names it, but all folders use it
+    released = """allocators arithmetic arrow_numpy batch_formats blocks chain columns exchange grouping joins
         kernels lazy_modules lists operations optional_keys options pieces polars_expressions queries report
         schemas sorting steps task_context temporal"""
-    assert sorted(path.stem for path in ROOT.glob("zmesh/data/_engine/[!_]*.py")) == released.split()
+    assert sorted(path.stem for path in ROOT.glob("zmesh/data/_engine/[!_]*.py")) == [shared, *released.split()]
 
 
 def test_values_rebinds_no_module_globals():

@@ -4,6 +4,7 @@ import itertools
 import os
 import sys
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import zmesh
 from zmesh._api import growth
@@ -16,6 +17,10 @@ from .plan import Plan
 from .runner import Job, Runner, RunOptions
 from .settings import Settings
 from .submit import Submitter, capture_environment, display_names, job_function, select_nodes
+
+if TYPE_CHECKING:
+    from .reporting.joblog import JobLog
+    from .results import Results
 
 READ_AHEAD_JOBS = 10_000  # in a mesh with pools, which start hosts only for work that they know of
 
@@ -34,24 +39,8 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     plan = Plan(words, settings, submitter.slots, lambda: runner is not None and runner.on_idle())
     timeout = parse_timeout(settings.timeout)
     delay = parse_seconds("--delay", settings.delay) if settings.delay else 0.0
-    is_resuming = settings.resume or settings.resume_failed or settings.retry_failed
-    log = None
-    if settings.joblog:
-        from .reporting.joblog import JobLog
-
-        log = JobLog(settings.joblog, append=is_resuming)
-    jobs, results, progress = plan.jobs(), None, None
-    if settings.results:
-        from .results import open_results
-
-        results = open_results(
-            settings.results,
-            plan.names,
-            marker=settings.replace,
-            append=is_resuming,
-            plus=settings.plus,
-            width=lambda: plan.width,
-        )
+    log = _open_log(settings)
+    jobs, results, progress = plan.jobs(), _open_results(plan, settings), None
     if settings.bar or settings.progress:
         from .reporting.progress import Progress
 
@@ -85,6 +74,33 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     code = runner.run()
     submitter.finish(has_failed=code != 0)
     return code
+
+
+def _is_resuming(settings: Settings) -> bool:
+    return settings.resume or settings.resume_failed or settings.retry_failed
+
+
+def _open_log(settings: Settings) -> "JobLog | None":
+    if not settings.joblog:
+        return None
+    from .reporting.joblog import JobLog
+
+    return JobLog(settings.joblog, append=_is_resuming(settings))
+
+
+def _open_results(plan: Plan, settings: Settings) -> "Results | None":
+    if not settings.results:
+        return None
+    from .results import open_results
+
+    return open_results(
+        settings.results,
+        plan.names,
+        marker=settings.replace,
+        append=_is_resuming(settings),
+        plus=settings.plus,
+        width=lambda: plan.width,
+    )
 
 
 def _run_options(

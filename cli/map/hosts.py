@@ -6,7 +6,7 @@ import itertools
 import os
 import pathlib
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import zmesh
@@ -47,17 +47,11 @@ class Host(NamedTuple):
         return f"{path} is older than here" if is_older else ""
 
 
-def survey(
-    nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str] = (), sent: frozenset[str] = frozenset()
-) -> dict[str, Host]:
-    """Look at a directory, and at these paths in it, from each node. Return the findings by node ID.
-
-    Files with the names in `sent` do not count as changes.
-    """
-    existing, read_stamp = directory, stamps.read
-    while not os.path.lexists(existing):  # --wd may name a new directory
-        existing = os.path.dirname(existing)
-    is_live, live = shares.is_shared(directory), shares.directories()
+def _survey_task(
+    directory: str, existing: str, before: stamps.Stamp, paths: Sequence[str], sent: frozenset[str]
+) -> Callable[[], tuple[Any, ...]]:
+    """Return what each node runs for `survey`. `before` is the stamp of `existing`, the directory or an ancestor."""
+    is_live, live, read_stamp = shares.is_shared(directory), shares.directories(), stamps.read
     locate = shares.locate if is_live else str  # earlier releases lack it, but are then left out
     names = variables.portable()  # the values stay here, since a host may be left out
 
@@ -88,7 +82,21 @@ def survey(
         digests = {name: hashlib.sha256(value).digest() for name, value in os.environb.items() if name in names}
         return os.uname().nodename, own, problem, changed_ns, digests, files
 
-    before = stamps.stamp(existing)
+    return look
+
+
+def survey(
+    nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str] = (), sent: frozenset[str] = frozenset()
+) -> dict[str, Host]:
+    """Look at a directory, and at these paths in it, from each node. Return the findings by node ID.
+
+    Files with the names in `sent` do not count as changes.
+    """
+    existing = directory
+    while not os.path.lexists(existing):  # --wd may name a new directory
+        existing = os.path.dirname(existing)
+    is_live, before = shares.is_shared(directory), stamps.stamp(existing)
+    look = _survey_task(directory, existing, before, paths, sent)
     task = zmesh.remote(num_cpus=0, max_retries=0, name="zmesh map")(look)
     refs = [pinned(task, node["NodeID"]).remote() for node in nodes]
     ready = zmesh.wait(refs, num_returns=len(refs), timeout=SURVEY_TIMEOUT_S)[0] if refs else []

@@ -71,7 +71,7 @@ def test_a_fetch_is_incomplete_while_a_member_does_not_respond(tmp_path, monkeyp
     monkeypatch.setattr(job_files, "_dead_members", list)
     monkeypatch.setattr(job_files, "require_running", lambda: None)
     monkeypatch.setattr(job_files, "PinnedTasks", lambda session: mock.Mock())
-    monkeypatch.setattr(job_files.fetching, "fetch", lambda *_, **__: [])
+    monkeypatch.setattr("zmesh._runtime.files.returning.fetching.fetch", lambda *_, **__: [])
     assert job_files.fetch("job", 0).has_all == has_all
     monkeypatch.setattr(job_files, "_dead_members", pytest.fail)
     assert job_files.fetch("job", 0, has_succeeded=True).has_all

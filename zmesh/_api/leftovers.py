@@ -9,7 +9,7 @@ from zmesh._api.cluster import host_name
 from zmesh._api.connection import require_running
 from zmesh._runtime.connect import connect
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
-from zmesh._runtime.files import host_tasks
+from zmesh._runtime.files import host_tasks, old_hosts
 from zmesh._runtime.host import rundir
 from zmesh._wire import versions
 from zmesh.exceptions import MeshError, NotRunningError
@@ -43,7 +43,7 @@ def in_mesh(*, remove: bool = False) -> tuple[list[Row], list[str]]:
             _, problems = _run([(member, host_tasks.remove_leftovers) for member in current], running)
             host_tasks.remove_leftovers(running)
     found, failures = _run(
-        [(member, host_tasks.leftovers_on_old_host() if is_old(member) else host_tasks.leftovers) for member in members]
+        [(member, old_hosts.leftovers_task() if is_old(member) else host_tasks.leftovers) for member in members]
     )
     return sorted({row for listed in (*found, host_tasks.leftovers()) for row in _rows(listed)}), sorted(
         {*problems, *failures}

@@ -29,6 +29,11 @@ def package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
+def is_zmesh_module(module: str) -> bool:
+    """Return whether a module belongs to zmesh or its command, unlike a user's `zmesh_utils`."""
+    return module.partition(".")[0] in ("zmesh", "zmesh_cli")
+
+
 def is_user_module(module: str) -> bool:
     """Return whether a module belongs to the program. The keys of stored `memo` results depend on the answer."""
     if str(module).partition(".")[0] == "zmesh":

@@ -117,6 +117,42 @@ def file_at(name: str, path: str, status: os.stat_result | None = None) -> File:
     return File(name, path, found.st_size, found.st_mtime_ns, found.st_mode)
 
 
+class _Filter:
+    """Decides which names `walk` keeps, and records the others."""
+
+    def __init__(
+        self,
+        root: str,
+        ignored: Iterable[str],
+        excludes: Sequence[str],
+        selection: Omissions | None,
+        *,
+        rayignore: bool,
+    ) -> None:
+        self._root, self.real_root, self._selection = root, os.path.realpath(root), selection
+        self._rules = Exclusions(root, ignored, excludes, rayignore=rayignore)
+        self._own_rules = Exclusions(root, forced=excludes, rayignore=rayignore)
+
+    def is_kept(self, name: str, *, is_directory: bool, is_linked: bool) -> bool:
+        kept = self._is_allowed(name, is_directory=is_directory, is_linked=is_linked)
+        if not (self._selection is None or kept or os.path.basename(name).startswith((".", "__pycache__"))):
+            self._selection.ignore(name)
+        return kept
+
+    def is_skipped(self, name: str) -> bool:
+        return self._selection is not None and self._selection.is_too_large(name)
+
+    def _is_allowed(self, name: str, *, is_directory: bool, is_linked: bool) -> bool:
+        is_repository = is_directory and os.path.basename(name) == ".git"  # as in git, `!*/` does not bring it back
+        if is_repository or self._rules.matches(name, is_directory=is_directory):
+            return False
+        if not is_linked:
+            return True
+        path = os.path.join(self._root, name)
+        target = os.path.relpath(os.path.realpath(path), self.real_root)  # a link must not reveal what is excluded
+        return target.split(os.sep)[0] in (os.curdir, os.pardir) or not self._own_rules.excludes(target)
+
+
 def walk(
     root: str,
     prefix: str,
@@ -130,29 +166,8 @@ def walk(
     If `rayignores` is a list, `.rayignore` files do not apply, and their paths are appended to it. If there is a
     `selection`, it records what is left out, and the groups of files that it has found too large are skipped.
     """
-    rules = Exclusions(root, ignored, excludes, rayignore=rayignores is None)
-    own_rules = Exclusions(root, forced=excludes, rayignore=rayignores is None)
-    real_root = os.path.realpath(root)
-
-    def is_kept(name: str, *, is_directory: bool, is_linked: bool) -> bool:
-        kept = is_allowed(name, is_directory=is_directory, is_linked=is_linked)
-        if not (selection is None or kept or os.path.basename(name).startswith((".", "__pycache__"))):
-            selection.ignore(name)
-        return kept
-
-    def is_skipped(name: str) -> bool:
-        return selection is not None and selection.is_too_large(name)
-
-    def is_allowed(name: str, *, is_directory: bool, is_linked: bool) -> bool:
-        is_repository = is_directory and os.path.basename(name) == ".git"  # as in git, `!*/` does not bring it back
-        if is_repository or rules.matches(name, is_directory=is_directory):
-            return False
-        if not is_linked:
-            return True
-        path = os.path.join(root, name)
-        target = os.path.relpath(os.path.realpath(path), real_root)  # a link must not reveal what is excluded
-        return target.split(os.sep)[0] in (os.curdir, os.pardir) or not own_rules.excludes(target)
-
+    rules = _Filter(root, ignored, excludes, selection, rayignore=rayignores is None)
+    is_kept, is_skipped, real_root = rules.is_kept, rules.is_skipped, rules.real_root
     seen = {}  # {real path of a directory: True}, because links may form cycles
     for here, directories, names in os.walk(root, followlinks=True, onerror=_raise):
         inside = os.path.relpath(here, root)

@@ -286,6 +286,58 @@ def _occupied(in_flight: dict[Any, Chunk], returned: list[Chunk]) -> int:
     return len(in_flight) - len(finished)
 
 
+class _Calls:
+    """The submitted chunks of one map, and the error of the earliest item that has failed."""
+
+    def __init__(self, runner: Any, function_ref: Any, chunks: _Chunks, retry: _Retry) -> None:
+        self._runner, self._function_ref, self._chunks, self._retry = runner, function_ref, chunks, retry
+        self.in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
+        self.failure: BaseException | None = None
+
+    def fill(self, window: float) -> None:
+        """Submit chunks until this many are unfinished."""
+        has_returned = bool(self._chunks.returned)
+        while _occupied(self.in_flight, self._chunks.returned) < window:
+            first, chunk = self._chunks.take()
+            if not chunk:
+                break
+            refs, unpicklable = _submit(self._runner, self._function_ref, [chunk], first)
+            if unpicklable is not None:
+                self._fail(first, unpicklable)
+            self.in_flight |= refs
+        if has_returned:
+            self.in_flight = dict(sorted(self.in_flight.items(), key=lambda pair: pair[1][0]))
+
+    def chunk_failed(self, first: int, chunk: Sequence[Any], error: MeshError) -> None:
+        """Handle a chunk without results. Most likely, its worker has died."""
+        if isinstance(error, WorkerDiedError) and len(chunk) > 1 and self._runner._options.max_retries:
+            self._repeat(first, _singles(chunk))  # to find the item
+        else:
+            self._fail(first, _add_item_note(error, _describe_items(first, chunk)))
+
+    def item_failed(self, ref: Any, index: int, rest: Sequence[Any], failed: tuple[Any, ...]) -> None:
+        """Handle the exception of the first item of `rest`; see `_run_chunk`."""
+        from zmesh._runtime.values import task_errors
+
+        raised = task_errors.unpack_error(failed[0])
+        if retries_left := self._retry.take(index, raised, has_matched=len(failed) > 2):
+            retry_elsewhere(ref, retries_left)
+            self._repeat(index, [rest[:1]])
+            if len(rest) > 1:
+                self._chunks.put_back(index + 1, rest[1:])
+        else:
+            self._fail(index, _add_item_note(raised, f"item {index:,} of the input: {failed[1]}"))
+
+    def _repeat(self, first: int, parts: list[Sequence[Any]]) -> None:
+        self.in_flight = _submit(self._runner, self._function_ref, parts, first)[0] | self.in_flight
+
+    def _fail(self, index: int, error: BaseException) -> None:
+        """End the map at an item. The results of earlier ones are still yielded."""
+        self.failure = error
+        self._chunks.end_at(index)
+        self.in_flight = {ref: chunk for ref, chunk in self.in_flight.items() if chunk[0] < index}
+
+
 def _results(
     runner: Any,
     plain: Any,
@@ -304,73 +356,38 @@ def _results(
     chunks = _Chunks(inputs, chunksize, needs_of(runner._options))
     if buffersize is None:
         session.backlogs.watch(chunks.backlogs)
-    in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
+    calls = _Calls(runner, function_ref, chunks, retry)
     failure: BaseException | None = None
     try:
         while True:
-            has_returned = bool(chunks.returned)
             if session.backlogs.node_cpus() is not cpus and not session.closed:
                 cpus, window = session.backlogs.node_cpus(), _window(buffersize)
-            while _occupied(in_flight, chunks.returned) < window * stretch:
-                first, chunk = chunks.take()
-                if not chunk:
-                    break
-                refs, unpicklable = _submit(runner, function_ref, [chunk], first)
-                if unpicklable is not None:
-                    failure, in_flight = unpicklable, _before(first, in_flight)
-                    chunks.end_at(first)
-                in_flight |= refs
-            if has_returned:
-                in_flight = dict(sorted(in_flight.items(), key=lambda pair: pair[1][0]))
-            if not in_flight:
+            calls.fill(window * stretch)
+            if not calls.in_flight:
                 break
-            ref = next(iter(in_flight)) if ordered else api.wait(list(in_flight))[0][0]
-            first, chunk = in_flight.pop(ref)
-            before = failure
+            ref = next(iter(calls.in_flight)) if ordered else api.wait(list(calls.in_flight))[0][0]
+            first, chunk = calls.in_flight.pop(ref)
             try:
                 seconds, results, failed = api.get(ref)
-            except MeshError as error:  # the worker died, most likely
-                if isinstance(error, WorkerDiedError) and len(chunk) > 1 and runner._options.max_retries:
-                    in_flight = _submit(runner, function_ref, _singles(chunk), first)[0] | in_flight  # to find the item
-                else:
-                    failure = _add_item_note(error, _describe_items(first, chunk))
-            else:
-                chunks.sizer.record(seconds, len(results))
-                if hides_latency:  # keep the chunks of two more round trips in flight
-                    stretch = 1 + session.core.victim.round_trip_s / max(seconds, CHUNK_S) / 2
-                chunks.done += len(results)
-                if failed is None and len(results) < len(chunk):
-                    chunks.put_back(first + len(results), chunk[len(results) :])
-                yield from results
-                if failed is not None:
-                    from zmesh._runtime.values import task_errors
-
-                    index, rest, raised = (
-                        first + len(results),
-                        chunk[len(results) :],
-                        task_errors.unpack_error(failed[0]),
-                    )
-                    if retries_left := retry.take(index, raised, has_matched=len(failed) > 2):
-                        retry_elsewhere(ref, retries_left)
-                        in_flight = _submit(runner, function_ref, [rest[:1]], index)[0] | in_flight
-                        if len(rest) > 1:
-                            chunks.put_back(index + 1, rest[1:])
-                    else:
-                        failure = _add_item_note(raised, f"item {index:,} of the input: {failed[1]}")
-            if failure is not before:  # the results of earlier items are still yielded
-                chunks.end_at(first)
-                in_flight = _before(first, in_flight)
-        failure = failure or chunks.failure
+            except MeshError as error:
+                calls.chunk_failed(first, chunk, error)
+                continue
+            chunks.sizer.record(seconds, len(results))
+            if hides_latency:  # keep the chunks of two more round trips in flight
+                stretch = 1 + session.core.victim.round_trip_s / max(seconds, CHUNK_S) / 2
+            chunks.done += len(results)
+            if failed is None and len(results) < len(chunk):
+                chunks.put_back(first + len(results), chunk[len(results) :])
+            yield from results
+            if failed is not None:
+                calls.item_failed(ref, first + len(results), chunk[len(results) :], failed)
+        failure = calls.failure or chunks.failure
         if failure is not None:
             raise failure
     except BaseException as error:
         if isinstance(error, USER_FACING_ERRORS) or error is failure:
             shorten(error)
         raise
-
-
-def _before(index: int, in_flight: dict[Any, Chunk]) -> dict[Any, Chunk]:
-    return {ref: chunk for ref, chunk in in_flight.items() if chunk[0] < index}
 
 
 def _singles(chunk: Sequence[Any]) -> list[Sequence[Any]]:

@@ -1,7 +1,14 @@
 """What the release of a peer can do. No other module compares versions of zmesh, or infers one.
 
-Code that must treat an earlier release differently asks `supports`. A peer that announces an ability itself, in a field
-of a message or as a method of an actor, needs no entry here. See docs/internals/protocol.md.
+Code that must treat an earlier release differently asks `supports`, or `offers` if it has only the handle of an actor.
+See docs/internals/protocol.md.
+
+In these places the sender cannot know its receiver, or no version is sent. Their form on the wire must stay:
+
+- `pickling.name_or`, and the loader of views in `_parallel/memmaps.py`: a pickle falls back if its reader lacks a name.
+- A chunk of `zmesh.map` is a tuple if it may end early. Earlier workers run it to its end, like a list.
+- `TaskContext.is_earlier_release` of Data keeps its default if the driver has 0.2.0, which does not send it.
+- `join` of a collective group's actor returns True if it has `spans_programs`, and None in earlier releases.
 """
 
 from zmesh._version import __version__
@@ -34,11 +41,25 @@ RANK_CALLBACK_CALLS = 0, 5  # a rank's `begin` has `are_peers_current`, and its 
 READ_REPORTS = 0, 5  # a worker reports which files of a copy its tasks read
 SHARED_DIRECTORIES = 0, 5  # a node exports and mounts directories
 
+# The methods that the actors of earlier releases lack.
+LISTENER_PORT_STATUS = "port_status"
+REPLICA_INPUT_CHECKS = "is_outdated"
+
 
 def supports(version: str, capability: Capability) -> bool:
     """Return whether a version of zmesh has a capability. An unknown version is assumed to have all."""
     major, minor, *_ = f"{version}.".split(".")
     return not (major.isdecimal() and minor.isdecimal()) or (int(major), int(minor)) >= capability
+
+
+def offers(actor: object, method: str) -> bool:
+    """Return whether the release of an actor has one of the methods above."""
+    return hasattr(actor, method)
+
+
+def lists_packages(reply: dict[str, object]) -> bool:
+    """Return whether a member's release includes its distributions in its reply to `zmesh doctor`."""
+    return "packages" in reply
 
 
 def is_this_release(version: str) -> bool:

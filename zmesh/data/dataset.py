@@ -47,7 +47,7 @@ from zmesh.data._engine.report import RunStats
 from zmesh.data._engine.schemas import concat_tables, unify_schemas
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
-from zmesh.data._identity import descriptions, recipes, released_code, released_plans
+from zmesh.data._identity import descriptions, recipes, released_plans
 from zmesh.data._types import (
     AddColumnOptions,
     Batch,
@@ -151,13 +151,9 @@ class Dataset:
         """Return what the cache keys of a release hash in place of this dataset; see `zmesh._memo.keys`."""
         cache["paths"] = descriptions.local_paths(self._get_recipe())
         cache["has_remote_files"] = bool(descriptions.remote_files(self._get_recipe()))
-        if release in released_code.RELEASES:
-            cache["modified_s"] = max(cache.get("modified_s", 0), descriptions.last_modified(self._get_recipe()))
-            rebuilt = released_plans.rebuild_dataset(release, self._get_recipe(), self.name, cache)
-            if rebuilt is not None:
-                return rebuilt
-            if release == "0.3.0":  # this finds its results as long as the engine builds the same plan
-                return released_plans.wrap_plan(release, self._node, self.name)
+        released = released_plans.key_of(release, self._get_recipe(), self.name, lambda: self._node, cache)
+        if released is not None:
+            return released
         return "dataset", self.name, descriptions.describe_recipe(self._get_recipe())
 
     def _run(

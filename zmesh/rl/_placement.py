@@ -6,6 +6,8 @@ from zmesh._api import cluster
 from zmesh._version import __version__
 from zmesh._wire import versions
 from zmesh.exceptions import ConfigError
+from zmesh.rl._learners import masks
+from zmesh.rl.envs import Spaces
 from zmesh.util.placement_group import get_current_placement_group
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -41,3 +43,9 @@ def same_release_options(count: int, gpus: float, is_portable: bool = False) -> 
     if is_portable:
         return []
     raise ConfigError(f"the hosts with zmesh {__version__} have too few {resource}s for this algorithm; upgrade more")
+
+
+def are_spaces_portable(spaces: Spaces) -> bool:
+    """Return whether the previous release converts these observations and actions in the same way."""
+    is_scaled_alike = spaces.is_discrete or (spaces.action.dtype.kind == "f" and spaces.action.is_bounded("both"))
+    return is_scaled_alike and masks.KEY not in getattr(spaces.observation, "spaces", ())

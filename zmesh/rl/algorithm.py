@@ -49,6 +49,7 @@ from zmesh.rl._multi_agent.team import (
     policy_spaces,
 )
 from zmesh.rl._options import learner_resources, merged
+from zmesh.rl._placement import are_spaces_portable
 from zmesh.rl._runner import RunnerConfig
 from zmesh.rl._runner_group import ATTEMPTS_MAX, EnvRunnerGroup
 from zmesh.rl._seeding import GlobalGenerators
@@ -470,7 +471,7 @@ class Algorithm:
         resources = {"num_cpus": cpus, "num_gpus": options["num_gpus_per_env_runner"]}
         restarts = options["restart_failed_env_runners"]
         is_portable = not (runner_config.policy_agents or runner_config.callbacks) and all(
-            map(_is_portable, self._spaces.values())
+            map(are_spaces_portable, self._spaces.values())
         )
         return EnvRunnerGroup(
             factory, count, width, runner_config, seed, resources, options["sample_timeout_s"], restarts, is_portable
@@ -748,12 +749,6 @@ def _is_serializable(value: object) -> bool:
 def _has_gpu() -> bool:
     torch = sys.modules.get("torch")
     return torch is not None and bool(torch.cuda.is_available())
-
-
-def _is_portable(spaces: Spaces) -> bool:
-    """Return whether the previous release converts these observations and actions in the same way."""
-    is_scaled_alike = spaces.is_discrete or (spaces.action.dtype.kind == "f" and spaces.action.is_bounded("both"))
-    return is_scaled_alike and masks.KEY not in getattr(spaces.observation, "spaces", ())
 
 
 def _create_learner(

@@ -18,6 +18,7 @@ from zmesh._base.extras import require
 from zmesh._base.log import warn
 from zmesh._base.user_modules import is_user_file
 from zmesh._options.archives import files_of
+from zmesh._wire.versions import REPLICA_INPUT_CHECKS, offers
 from zmesh.exceptions import ActorDiedError, ActorError, ConfigError, MeshError
 from zmesh.serve._controller import bootstrap, rolling_update
 from zmesh.serve._controller.bootstrap import AppSpec
@@ -201,7 +202,7 @@ def _has_outdated_replica(running: dict[str, Any]) -> bool:
         replica.is_outdated.remote()
         for deployment in running["deployments"].values()
         for _, replica in deployment["replicas"].values()
-        if hasattr(replica, "is_outdated")  # not in earlier releases
+        if offers(replica, REPLICA_INPUT_CHECKS)
     ]
     if calls and api.wait(calls, num_returns=len(calls), timeout=_OUTDATED_TIMEOUT_S)[1]:
         return True

@@ -16,6 +16,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._parallel.latch import Latch
+from zmesh._wire.versions import LISTENER_PORT_STATUS, offers
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.serve import schema
 from zmesh.serve._deploy import (
@@ -326,7 +327,9 @@ def _proxy_statuses() -> tuple[dict[str, ProxyStatus], list[str]]:
     hostnames = {node["NodeID"]: node["NodeManagerHostname"] for node in cluster.nodes() if node["Alive"]}
     listeners = {host: listener for host in hostnames if (listener := find_listener(host)) is not None}
     calls = {
-        host: listener.port_status.remote() for host, listener in listeners.items() if hasattr(listener, "port_status")
+        host: listener.port_status.remote()
+        for host, listener in listeners.items()
+        if offers(listener, LISTENER_PORT_STATUS)
     }
     ready = api.wait([*calls.values()], num_returns=len(calls), timeout=_PORT_STATUS_TIMEOUT_S)[0] if calls else []
     # Listeners of earlier releases have no `port_status`, and are reported as healthy.

@@ -17,14 +17,14 @@ from tests.runtime.files.test_edits import held_open
 from zmesh._base import record_locks
 from zmesh._options import archives
 from zmesh._runtime.files import cache as caches
-from zmesh._runtime.files import copies, host_tasks
+from zmesh._runtime.files import copies, host_tasks, old_hosts
 from zmesh._runtime.files.cache import Cache, unzip
 from zmesh._runtime.files.copies import Change, Kind
 from zmesh._runtime.files.layout import Layout
 from zmesh._runtime.files.returning import downloads, fetching, merge, outputs
 from zmesh._runtime.files.sending import selection as selections
 from zmesh._runtime.files.sending.originals import Originals
-from zmesh._runtime.files.sending.sent import _add_outputs, _folders_of, links_of
+from zmesh._runtime.files.sending.sent import _folders_of, add_outputs, links_of
 from zmesh._runtime.files.watching.written_files import Host
 from zmesh.exceptions import MeshError
 
@@ -488,7 +488,7 @@ def test_only_copies_with_files_of_tasks_are_never_evicted_and_are_listed(tmp_pa
     assert not launcher.exists()
     expected = (os.uname().nodename, sorted((str(path), 4) for path in written))
     assert host_tasks.leftovers() == expected
-    assert {*expected[1]} - {*host_tasks.leftovers_on_old_host()()[1]} == {(str(automatic / "out"), 4)}
+    assert {*expected[1]} - {*old_hosts.leftovers_task()()[1]} == {(str(automatic / "out"), 4)}
     for path in written:
         path.unlink()
     for root in (tmp_path / "h", automatic.parent):
@@ -797,5 +797,5 @@ def test_small_outputs_are_sent_again_although_their_neighbors_are_too_large(tmp
     lab.fetch()
     write(lab.root / "out/edited", "mine")
     selection = selections.select_beside(str(lab.root), [])
-    _add_outputs(str(lab.root), outputs.load(str(lab.root)), selection)
+    add_outputs(str(lab.root), outputs.load(str(lab.root)), selection)
     assert [file.name for file in selection.files] == ["out/energies.txt"]

@@ -128,3 +128,11 @@ sys.stdout.buffer.write(by_value.dumps((lambda: 0, memmaps.ByReference(view))))
     pickled = subprocess.check_output([sys.executable, "-c", code, tmp_path / "map"])
     assert b"zmesh.util._memmaps" in pickled
     assert b"zmesh._parallel" not in pickled
+
+
+def test_a_module_whose_name_begins_with_zmesh_may_be_the_users(tmp_path):
+    from zmesh._runtime.values.change_detection import _file_of
+
+    module = type(sys)("module")
+    module.__file__ = str(tmp_path / "module.py")
+    assert [name for name in ("zmesh_utils", "zmesh.a", "zmesh_cli.a") if _file_of(name, module)] == ["zmesh_utils"]

@@ -85,10 +85,10 @@ class DriverFiles:
 
     def report_old_hosts(self, tasks: "Tasks", job: bytes, members: Sequence[Mapping[str, Any]]) -> None:
         """Say where tasks left files on members whose release can neither report nor return them."""
-        from zmesh._runtime.files.returning import fetching
+        from zmesh._runtime.files import old_hosts
 
         packages = sent.packages.values() if (sent := self._sent()) else ()
-        fetching.report_old_hosts(tasks, job, [package.digest for package in packages], members)
+        old_hosts.report(tasks, job, [package.digest for package in packages], members)
 
     def close(self) -> None:
         """Stop watching the program."""

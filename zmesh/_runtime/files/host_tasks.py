@@ -123,26 +123,3 @@ def leftovers() -> Leftovers:
         if change.holds_data
     ]
     return os.uname().nodename, sorted([*files, *job_directories.leftovers()])
-
-
-def leftovers_on_old_host(patterns: Sequence[str] = ("work-*", "files-*")) -> Callable[[], Leftovers]:
-    """Return a substitute for `leftovers` that is pickled by value, and uses only the standard library.
-
-    Args:
-        patterns: The cache entries to search. With zmesh 0.2, tasks run in the package itself.
-    """
-
-    def leftovers() -> Leftovers:
-        base = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-        root = os.environ.get("ZMESH_CACHE_DIR") or os.path.join(base, "zmesh")
-        files = []
-        for copy in [path for pattern in patterns for path in glob.glob(f"{glob.escape(root)}/{pattern}")]:
-            for folder, _, names in () if copy.endswith("-launcher") else os.walk(copy):
-                for path in () if folder.endswith("__pycache__") else (os.path.join(folder, name) for name in names):
-                    with contextlib.suppress(OSError):
-                        status = os.lstat(path)
-                        if status.st_mode & 0o222 and not os.path.islink(path):  # what was sent is read-only
-                            files.append((path, status.st_size))
-        return os.uname().nodename, sorted(files)
-
-    return leftovers

@@ -13,7 +13,7 @@ import zlib
 import msgpack
 
 from zmesh._base.log import warn
-from zmesh._base.user_modules import is_user_file
+from zmesh._base.user_modules import is_user_file, is_zmesh_module
 from zmesh._runtime.program.files import is_below
 
 
@@ -26,7 +26,7 @@ def summary(root: str) -> bytes | None:
 def _summary(root: str, _module_count: int) -> bytes | None:
     files = []
     for name, module in sys.modules.copy().items():
-        path = None if name.startswith(("__", "zmesh")) else getattr(module, "__file__", None)
+        path = None if name.startswith("__") or is_zmesh_module(name) else getattr(module, "__file__", None)
         if type(path) is str and path.endswith(".py") and is_user_file(path) and not (root and is_below(path, root)):
             with contextlib.suppress(OSError):
                 files.append((os.fsencode(path), _checksum(os.fsencode(path))))

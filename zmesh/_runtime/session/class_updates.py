@@ -8,19 +8,17 @@ all that the task has received. The results of actors, and refs from other proce
 for all classes that this process has sent.
 """
 
-import itertools
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.digest import blake2b
-from zmesh._core.objects.variables import Version
 from zmesh._core.records import Entry
+from zmesh._runtime.session import earlier_workers
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.session.sent_classes import Group, SentClasses, pickle_classes
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, PROCESS, THREAD, ClassVersions
-from zmesh._wire.versions import CLASS_UPDATES, MERGED_CLASS_UPDATES, supports
 from zmesh.exceptions import SerializationError, StoreFullError
 
 if TYPE_CHECKING:
@@ -153,11 +151,11 @@ class ClassUpdates:
             identities = [PROCESS.by_value_classes[cls] for cls in members]
             # A worker that replaces whole classes needs all variables, and would reset an actor's state.
             nodes = self._session.status(brief=True).get("members", ()) if omitted else ()
-            omitted = frozenset() if any(_replaces_classes(node.get("version", "")) for node in nodes) else omitted
+            omitted = frozenset() if any(map(earlier_workers.replaces_classes, nodes)) else omitted
             try:
                 update = ClassUpdate(identities, problem) if problem else _pickled(identities, members, omitted)
                 if omitted or is_for_actor:
-                    update.earlier = identities, "this host runs zmesh 0.3.0. Upgrade it"
+                    update.earlier = identities, earlier_workers.PROBLEM
                 ref = put(update)
             except (SerializationError, StoreFullError) as error:  # the call may not even use the classes
                 ref = put(ClassUpdate(identities, f"its current version cannot be sent: {error}"))
@@ -165,10 +163,6 @@ class ClassUpdates:
             self.sent.watch(group)
         group.was_used = True
         return ref
-
-
-def _replaces_classes(version: str) -> bool:
-    return supports(version, CLASS_UPDATES) and not supports(version, MERGED_CLASS_UPDATES)
 
 
 def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list["ClassUpdate"]:
@@ -190,10 +184,8 @@ def _pickled(identities: list[str], members: list[type[Any]], omitted: frozenset
     is_reusable = (
         captured.is_constant() and not captured.refs and len(parts) == 1 and len(parts[0]) <= CAPSULE_BYTES_MAX
     )
-    # A worker of 0.3.0 caches a reusable update, and warns if it replaces a variable that is not listed as changed.
-    scopes = ["__main__", *{cls.__module__ for cls in members}, *map(PROCESS.by_value_classes.get, captured.classes)]
-    names = [name for _, name, variable in captured.variables if type(name) is str and variable.version != Version()]
-    update = ClassUpdate(identities, "", parts, captured.refs, is_reusable, list(itertools.product(scopes, names)))
+    changed = earlier_workers.changed_variables(members, captured)
+    update = ClassUpdate(identities, "", parts, captured.refs, is_reusable, changed)
     update.digest = blake2b(parts[0], digest_size=16).digest()  # the versions in the pickle cover its buffers
     return update
 

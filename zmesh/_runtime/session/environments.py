@@ -2,20 +2,16 @@
 
 A directory is packed again only if its files have changed. Identical content is stored once, as a single object. The
 driver keeps that object until exit, because workers that start later need it too. The program's own directory changes
-more often; see _runtime/files/sending/revisions.py.
+more often; see _runtime/files/sending/sender.py.
 """
 
 import contextlib
-import os
 import sys
 import threading
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
-from zmesh._base.log import warn
-from zmesh._options.limits import is_text
-from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
@@ -27,13 +23,10 @@ from zmesh.exceptions import StoreFullError
 if TYPE_CHECKING:
     from zmesh._options.archives import File
     from zmesh._options.environments import Package
-    from zmesh._runtime.files.sending.revisions import Revisions
+    from zmesh._runtime.files.sending.sender import Sender
     from zmesh._runtime.files.sending.sent import SentDirectories
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.share.settings import Share
-
-# Once the revisions in use take this much space, new actors get the files of their class's first one.
-PACKAGES_BYTES_MAX = 256 << 20
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
 _packing = threading.Lock()
@@ -59,8 +52,6 @@ class Environments:
         self._sends_program = True
         self.share: Share | None = None  # in a driver
         self._shared_excludes: dict[str, Sequence[str]] = {}  # the `excludes` of each `working_dir` that is shared
-        self._sent_to_detached: SentDirectories | None = None
-        self.sent: SentDirectories | None = None  # in a driver, once it has sent files to other hosts
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
         # recomputed only when the state changes.
@@ -72,7 +63,12 @@ class Environments:
         self._packages: dict[Any, tuple[list[File], Package]] = {}
         # Each stored package and the ref that keeps its zip data alive, by digest.
         self._shared: dict[str, tuple[Package, ObjectRef[Any]]] = {}
-        self._revisions: Revisions | None = None  # of the program's directory
+        self._sender: Sender | None = None
+
+    @property
+    def sent(self) -> "SentDirectories | None":
+        """In a driver, the files that it has sent to other hosts, if any."""
+        return None if self._sender is None else self._sender.sent
 
     @property
     def may_use_other_hosts(self) -> bool:
@@ -217,54 +213,41 @@ class Environments:
         is_needed = self._remote_workers or (self.began and self._session.core.others_lack_files)
         if not (is_needed and self._sends_program):
             return self._program
-        from zmesh._runtime.files.sending.revisions import Revisions
-        from zmesh._runtime.files.sending.sent import SentDirectories
         from zmesh._runtime.program import outdated_modules, package_versions
 
         with _packing:
             root = program_root()
             versions = (self._session.job, package_versions.summary())
             options = {"modules": outdated_modules.summary(root), "versions": versions}
-            if not is_text(root) and self._session.core.others_lack_files:
-                warn(
-                    "files.invalid_path",
-                    f"the files in {root!a} are not sent to other hosts, because that path is not valid UTF-8. "
-                    "Rename the directory",
-                )
-            if not (os.path.isdir(root) and is_text(root)):
-                return options
-            if self.share and self.share.contains(root) and self.share.contains(current_directory()):
-                return options
-            self.sent = self.sent or SentDirectories(self.share)
-            self._revisions = self._revisions or Revisions(self._store, self._reads_layers, self._revisions_in_use)
-            options |= self.sent.options(root, self._revisions.pack, self._revisions.is_readable)
-            self.sent.edits.keep_only(self._revisions.kept)
-            return options
+            return options | self._files().options(root, self.share, are_needed=self._session.core.others_lack_files)
 
     def package_for_detached(self, description: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that give a detached actor a whole copy, in place of the program's shared directories."""
         from zmesh._options import environments as envs
-        from zmesh._runtime.files.sending.sent import SentDirectories
 
         digest, _, directory = description.get("job_directory", ("", "", ""))
         if directory in self._shared_excludes and digest == description["working_dir"][0]:
             package = self._package(directory, self._shared_excludes[directory], module=False)
             return {"env": envs.describe(description, {"working_dir": package, "job_directory": ["", "", ""]})}
-        root = program_root()
-        if not (self.share and self.may_use_other_hosts and os.path.isdir(root) and is_text(root)):
+        if not (self.share and self.may_use_other_hosts):
             return {}
         with _packing:
-            self._sent_to_detached = self._sent_to_detached or SentDirectories()
-            return self._sent_to_detached.options(root, self._packed)
+            return self._files().options_for_detached(program_root(), self._packed)
 
     def newer_package(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return `program_package()` if the program's files have changed since it gave these options, or else {}."""
-        is_full = self._revisions is not None and self._revisions.nbytes >= PACKAGES_BYTES_MAX
-        if self.sent is None or is_full or not self.sent.is_outdated(options):
+        if self._sender is None or not self._sender.should_resend(options):
             return {}
         with contextlib.suppress(StoreFullError):  # the caller warns of the edited files instead
             return self.program_package()
         return {}
+
+    def _files(self) -> "Sender":
+        """The caller must hold `_packing`."""
+        from zmesh._runtime.files.sending.sender import Sender
+
+        self._sender = self._sender or Sender(self._store, self._reads_layers, self._revisions_in_use)
+        return self._sender
 
     def _store(self, archive: bytes) -> ObjectRef[Any]:
         ref: ObjectRef[Any] = self._session.values.put(archive)

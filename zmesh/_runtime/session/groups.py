@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._base.log import warn
 from zmesh._core.shapes import BUNDLE, GROUP_ID_BYTES, bundle_names, group_of
-from zmesh._runtime.session.detached import new_key, records_of
+from zmesh._runtime.session.detached import can_supervise, new_key, records_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._wire.constraints import is_label
@@ -67,15 +67,24 @@ class Groups:
             attempts += 1
         if durable:
             order = {"group": group, "called": (GROUPS, name), "creation": (name, strategy, bundles, description)}
-            try:
-                session.actors.detached.call(session.actors.detached.owner_on(home), "keep_group", order)
-            except (MeshError, AttributeError) as error:  # the owner actor lacks `keep_group` in older releases
-                why = "it runs an earlier release" if isinstance(error, AttributeError) else error
+            if why := self._supervise(home, order):
                 warn(
                     "detached.cannot_move",
                     f"the detached placement group {name or group.hex()} will stop with its node: {why}",
                 )
         return group
+
+    def _supervise(self, home: bytes, order: dict[str, Any]) -> str:
+        """Have a detached group outlive its node. Return why it cannot, or ""."""
+        detached = self._session.actors.detached
+        try:
+            members = self._session.status(brief=True).get("members", ())
+            if not all(can_supervise(one) for one in members if one["node"] == home.hex()):
+                return "it runs an earlier release"
+            detached.call(detached.owner_on(home), "keep_group", order)
+        except MeshError as error:
+            return str(error)
+        return ""
 
     def _live_group(self, holder: bytes) -> dict[str, Any] | None:
         """Return a placement group's status, or None if the group no longer exists.

@@ -78,11 +78,7 @@ class Tasks:
         session, environments = self._session, self._session.environments
         # Check before taking the lock: a forked child may have inherited the lock in its locked state.
         session.check_open()
-        if session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
-            _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
-        if not self.has_user_code and function is not None:
-            code = function[0] if isinstance(function, tuple) else function
-            self.has_user_code = not str(getattr(code, "__module__", "")).startswith("zmesh._jobs.")
+        self._check_function(function, options)
         pickled = (cache or FunctionCache()).pickle(function, options.pop("retry_classes", ()), name, previous)
         captured = pickled.captured
         if captured.classes:
@@ -99,12 +95,7 @@ class Tasks:
             spec = self._specs.get(spec_key)  # the local variable keeps the spec alive in the weak dictionary
         # Zip the driver's source files only for a new task spec, because even listing them takes milliseconds.
         if spec is None:
-            sent = {**environments.program_package(), "place": context}
-            options["options"] = options.get("options", {}) | {
-                name: value for name, value in sent.items() if value is not None
-            }
-            if "program" in sent and self.check_files:  # replacing the method keeps calls on one host free of this
-                self.submit = self._check_files_and_submit  # type: ignore[method-assign]
+            self._attach_program(options, context)
         stored_blob = None if spec is not None and spec.stored_blob else self._store_if_large(pickled)
         with self._reactor.lock:
             # Workers fetch tasks by connecting to the process that submitted them, so start accepting connections. This
@@ -130,6 +121,23 @@ class Tasks:
             spec.modules = pickled.modules
             self._mark_recent(spec.index, spec)
         return spec, captured
+
+    def _check_function(self, function: Any, options: dict[str, Any]) -> None:
+        """Refuse a function that workers submit endlessly as they import it, and note whether it is the user's."""
+        if self._session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
+            _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
+        if not self.has_user_code and function is not None:
+            code = function[0] if isinstance(function, tuple) else function
+            self.has_user_code = not str(getattr(code, "__module__", "")).startswith("zmesh._jobs.")
+
+    def _attach_program(self, options: dict[str, Any], context: Any) -> None:
+        """Add the driver's files and context to the options of a new spec."""
+        sent = {**self._session.environments.program_package(), "place": context}
+        options["options"] = options.get("options", {}) | {
+            name: value for name, value in sent.items() if value is not None
+        }
+        if "program" in sent and self.check_files:  # replacing the method keeps calls on one host free of this
+            self.submit = self._check_files_and_submit  # type: ignore[method-assign]
 
     def _store_if_large(self, pickled: PickledFunction) -> StoredBlob | None:
         """Put a large function into the object store if other hosts may need it, and there is space."""

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from zmesh._base.pickling import Call
-from zmesh._base.user_modules import is_user_file
+from zmesh._base.user_modules import is_user_file, is_zmesh_module
 from zmesh._runtime.program import notebook, working_directory
 from zmesh._runtime.values.registrations import virtual_subclasses
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
@@ -269,7 +269,7 @@ def edited_modules() -> dict[str, int]:
 
 def _file_of(name: str, module: Any) -> str:
     """Return the source file of one of the user's modules, or "" for any other module."""
-    if type(module) is not types.ModuleType or name.startswith(("zmesh", "__")):
+    if type(module) is not types.ModuleType or name.startswith("__") or is_zmesh_module(name):
         return ""
     path = str(vars(module).get("__file__"))
     return path if path.endswith(".py") and is_user_file(path) else ""

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from zmesh._base.pickling import Call
+from zmesh._base.user_modules import is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
 from zmesh._runtime.values import by_value, importability, module_source
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
@@ -84,7 +85,7 @@ class _Pickler(by_value._Pickler):
         if value is os.environ:
             return getattr, (os, "environ")
         # Such an object owns a file, a directory or a connection, which a copy would lack or destroy.
-        if cls is weakref.finalize or (hasattr(cls, "__del__") and not str(cls.__module__).startswith("zmesh")):
+        if cls is weakref.finalize or (hasattr(cls, "__del__") and not is_zmesh_module(str(cls.__module__))):
             raise TypeError
         if hasattr(cls, "nbytes") and (value.nbytes > self.bytes_max or getattr(value, "_mmap", None) is not None):
             raise OverflowError  # before the array is copied, or a mapped file is read

@@ -8,17 +8,32 @@ columns of a join.
 import copy
 import functools
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from zmesh.data import aggregate, expressions
 from zmesh.data._engine.batch_formats import with_structs
+from zmesh.data._identity import descriptions
 from zmesh.data._identity.recipes import BLOCKS, DELTA, FILES, ICEBERG, PLAN, TABLES, TORCH, Call, Recipe
-from zmesh.data._identity.released_code import data_module, lock
+from zmesh.data._identity.released_code import RELEASES, data_module, lock
 
 _EXPRESSION_PARAMETERS = ("fn", "expr", "exprs")
 _INFERENCE_STATE = {"_dialects", "_is_scanned", "_layouts", "_plan", "_scans", "_types"}
 
 _log = logging.getLogger("zmesh.data")
+
+
+def key_of(
+    release: str | None, recipe: Recipe, name: str | None, plan: Callable[[], Any], cache: dict[Any, Any]
+) -> Any:
+    """Return what one of these releases hashed in place of a dataset, or None if the current key applies."""
+    if release not in RELEASES:
+        return None
+    cache["modified_s"] = max(cache.get("modified_s", 0), descriptions.last_modified(recipe))
+    rebuilt = rebuild_dataset(release, recipe, name, cache)
+    if rebuilt is None and release == "0.3.0":  # this finds its results as long as the engine builds the same plan
+        return wrap_plan(release, plan(), name)
+    return rebuilt
 
 
 def rebuild_dataset(release: str, recipe: Recipe, name: str | None, cache: dict[Any, Any]) -> Any:

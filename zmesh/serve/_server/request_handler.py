@@ -116,14 +116,7 @@ class RequestHandler:
             run = functools.partial(self._relay, route.app)
             route = None if was_forwarded else route
         builtin = self._builtin_response(path, headers, route)
-        if builtin is not None and builtin.status == 401 and route is not None and is_preflight(method, headers):
-            if route.app != self._app or isinstance(self._servable.asgi, forwarding.Relay):
-                builtin = None  # the replica to which it is relayed decides in the same way
-            elif (cors := find_cors_middleware(self._servable.asgi)) is not None:
-                await cors(scope, receive, response.send)  # the middleware responds; the application does not run
-                return
-        if builtin is not None:
-            await send_text(kind, response.send, builtin)
+        if builtin is not None and await self._send_builtin(builtin, route, headers, scope, receive, response.send):
             return
         assert route is not None, "a request without a route was rejected above"
         if model_id and connection is not None and self._transfer_to_model(connection, model_id, route):
@@ -152,6 +145,25 @@ class RequestHandler:
             # A request that this replica has forwarded is counted by the replica that ran it.
             if response.status and was_forwarded == (forwarding.FORWARDED in scope):
                 self._metrics.record(method, path, response.status, time.perf_counter() - started_at)
+
+    async def _send_builtin(
+        self,
+        builtin: TextResponse,
+        route: Route | None,
+        headers: dict[bytes, bytes],
+        scope: Any,
+        receive: Any,
+        send: Any,
+    ) -> bool:
+        """Respond without the application. Return False instead for a CORS preflight that must be relayed."""
+        if builtin.status == 401 and route is not None and is_preflight(scope.get("method", "WS"), headers):
+            if route.app != self._app or isinstance(self._servable.asgi, forwarding.Relay):
+                return False  # the replica to which it is relayed decides in the same way
+            if (cors := find_cors_middleware(self._servable.asgi)) is not None:
+                await cors(scope, receive, send)
+                return True
+        await send_text(scope["type"], send, builtin)
+        return True
 
     def _request_id(self, scope: Any, headers: dict[bytes, bytes], response: RequestCycle | AsgiResponder) -> str:
         """Return the client's ID for a request, or a new one, and attach it to the response."""

@@ -240,20 +240,3 @@ def _report_what_stays(copies: Sequence[Copy]) -> None:
                 "files.left_on_host",
                 f"{some(names)} stays in {location}, because {reason}. See `zmesh leftovers`. {SHARE_ADVICE}",
             )
-
-
-def report_old_hosts(tasks: Tasks, job: bytes, digests: Iterable[str], members: Sequence[Mapping[str, Any]]) -> None:
-    """Say where tasks left files on members whose release can neither report nor return them."""
-    function = host_tasks.leftovers_on_old_host([f"work-*-{job.hex()}*", *(f"files-{digest}" for digest in digests)])
-    requests = [(member, tasks.submit(bytes.fromhex(member["node"]), function)) for member in members]
-    deadline = monotonic() + BRIEF_TIMEOUT_S
-    for member, request in requests:
-        with contextlib.suppress(MeshError):
-            host, files = tasks.result(request, deadline)
-            if files:
-                warn(
-                    "files.old_host",
-                    f"the host {host} runs zmesh {member['version']}, which does not return what tasks write, and "
-                    f"deletes it in time. Upgrade it, and copy these from there: {some(path for path, _ in files)}. "
-                    f"{SHARE_ADVICE}",
-                )

@@ -90,7 +90,7 @@ class SentDirectories:
             selection = selections.select_beside(
                 root, filter(None, modules), as_ray=ray_mode.has_semantics(), previous=previous, shared=[*shared]
             )
-            _add_outputs(root, earlier, selection)
+            add_outputs(root, earlier, selection)
         if cwd != root and is_below(cwd, root):  # tasks start there, even if none of its files are sent
             selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
         selection.discard([*shared])
@@ -126,7 +126,7 @@ class SentDirectories:
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
 
 
-def _add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: selections.Selection) -> None:
+def add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: selections.Selection) -> None:
     """Also select the untouched files that earlier runs have returned, so that tasks can add to them.
 
     The smallest groups of related files are selected first, for as long as they fit.

@@ -25,6 +25,7 @@ from zmesh._base.pickling import Call, name_or
 from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine.aliases import FileSystem, Paths
 from zmesh.data._engine.formats import sent_files
+from zmesh.data._engine.formats.earlier_urls import former_location
 from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.data._engine.lazy_modules import fs
 from zmesh.exceptions import ConfigError
@@ -409,7 +410,7 @@ def list_files(
         info, shown = location_fs.get_file_info(path), redact(os.fspath(location))
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:
-                former = _former_location(location_fs, os.fspath(location), filesystem)
+                former = former_location(location_fs, os.fspath(location), filesystem)
                 hint = (
                     f"; if zmesh 0.2.0 wrote it, it is at {former}" if former else _missing_path_hint(location_fs, path)
                 )
@@ -457,19 +458,6 @@ def _with_extra_columns(files: list[File], partitioning: Any, *, include_paths: 
     if include_paths:
         with_extra = [replace(file, extra={**file.extra, "path": file.path}) for file in with_extra]
     return with_extra
-
-
-def _former_location(location_fs: Any, location: str, filesystem: Any) -> str | None:
-    """Return the URL up to a `#` or `?` in its path, where release 0.2.0 cut it, if something is stored there."""
-    url = split_url(location)
-    path = re.split("[#?]", url.path)[0]
-    if not url.scheme or path == url.path or path.endswith("/") or filesystem is not None:
-        return None
-    former = str(url._replace(path=path))
-    with contextlib.suppress(OSError, ValueError):  # the credentials may be limited to a prefix
-        if location_fs.get_file_info(resolve_arrow(former, for_reading=True)[1]).type != fs.FileType.NotFound:
-            return redact(former)
-    return None
 
 
 def _check_bucket(location: str, filesystem: Any) -> None:
