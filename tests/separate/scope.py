@@ -35,6 +35,7 @@ SIDE_CHANNELS = (
             "short_jobs_are_not_blocked",
         )
     ),
+    "tests/rl/test_ordinary_input.py::test_training_continues_after_an_environment",
     "tests/rl/test_scaling.py",
     "tests/rl/test_training.py::test_a_runner_that_dies",
     "tests/mesh/",
