@@ -1,5 +1,6 @@
 """`zmesh map` beyond GNU parallel: --py and --call, resuming by command, terminals, full disks and stored files."""
 
+import contextlib
 import csv
 import itertools
 import json
@@ -788,7 +789,10 @@ def test_job_output_does_not_share_a_line_with_the_progress_bar() -> None:
     command = [ZMESH, "map", "--bar", "-k", "echo out-{}", ":::", "0", "1"]
     subprocess.run(command, stdout=follower, stderr=follower, timeout=60, check=True)
     os.close(follower)
-    screen = os.read(leader, 10_000).decode()
+    screen = ""
+    with contextlib.suppress(OSError):  # the end of a terminal's output
+        while data := os.read(leader, 10_000):
+            screen += data.decode(errors="replace")
     os.close(leader)
     assert re.findall(r"(?:^|[\r\n])(out-.)\r\n", screen.replace("\x1b[K", "")) == ["out-0", "out-1"]
 

@@ -93,6 +93,7 @@ ONE_HOST = {
         "tests/serve/test_options.py::test_no_host_has_more_replicas_than_it_may",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
+        "tests/train/test_collective.py::test_a_member_keeps_its_store",  # only one host uses a file
         "tests/train/test_torch.py::test_ranks_on_one_node_share_a_store",
     ),
     "replicas print to the program only on a private node": (
@@ -193,7 +194,15 @@ EXPECTED_WARNINGS = {
     "map.host_left_out": WITH_LOCAL_INPUTS,
     "map.running_here": WITH_LOCAL_INPUTS,
     "files.invalid_path": ("tests/cli/test_map.py::test_jobs_run_in_a_directory_whose_name_is_not_utf8",),
-    "tune.files_on_host": ("tests/tune/test_processes.py::test_a_trial_runs_in_its_own_directory",),
+    "tune.files_on_host": (
+        "tests/tune/test_processes.py::test_a_trial_runs_in_its_own_directory",
+        f"{EXAMPLE}[tune_over_train]",  # the checkpoints of its trainers
+    ),
+    "train.restart": (f"{EXAMPLE}[train_restart]",),  # it kills a rank
+    "files.shell_variable": tuple(  # they set PYTHONHASHSEED for the program alone
+        f"tests/memo/test_calls.py::test_{name}"
+        for name in ("a_program_that_runs_again", "only_what_is_asked", "results_behind_a_url", "a_graph_of_1000_steps")
+    ),
 }
 # The modules that start no mesh, so that the hosts make no difference to them.
 WITHOUT_MESH = {

@@ -48,6 +48,7 @@ class HostFolder:
         if self.is_shared:
             return
         names = sorted(name for _, _, names in os.walk(directory) for name in names)
+        names = [name for name in names if not name.startswith((".", FILE))]  # the records of a trainer in the trial
         if not names:
             return
         warn(
