@@ -50,6 +50,21 @@ def test_a_slow_function_on_a_small_table_uses_several_workers(table, plan):
     assert len(result.unique("pid")) > 1
 
 
+def test_a_helper_on_the_same_host_gets_a_function_that_is_stored(table):
+    """Only another host than the driver's gets it from the store."""
+    weights = np.ones(100_000)
+    rows = table.map(lambda row: slowly(row) | {"weight": weights[0]})
+    assert len(rows.unique("pid")) >= zmesh.cluster_resources()["CPU"]
+
+
+def test_slow_rows_among_many_fast_ones_are_shared():
+    def work(row):
+        return time.sleep(0.3) or slowly(row) if row["id"] % 200 == 1 else {"pid": 0}
+
+    rows = data.range(5000, override_num_blocks=1).map(work).take_all()
+    assert len({row["pid"] for row in rows[1201::200]}) > 1
+
+
 def test_the_rows_of_small_files_are_shared(tmp_path):
     for number in range(100):
         (tmp_path / f"{number:03}.csv").write_text(f"id\n{number}")

@@ -1,6 +1,7 @@
 """Which calls count as changing the variables of their function."""
 
 import functools
+import pickle
 import random
 import sys
 import threading
@@ -65,6 +66,32 @@ def test_a_change_of_the_variables_is_detected(source, monkeypatch, tmp_path):
     for _ in range(2):
         namespace["f"]()
         assert state.has_changed() == (source in CHANGING)
+
+
+@pytest.mark.parametrize(
+    ("module", "create", "call"),
+    [
+        ("pandas", "m.DataFrame({'a': [1, 2], 'b': ['x', 'y']}).set_index('b')", "value.loc['x'], value[value.a > 1]"),
+        ("pandas", "m.Series(['x', 'y'], m.to_datetime([1, 2]), 'category')", "value.iloc[0], value.str.upper()"),
+        ("pandas", "m.DataFrame({'b': [*map(str, range(100_000))]})", "value.iloc[5]"),
+        ("polars", "m.DataFrame({'b': ['x', 'y']})", "value.filter(b='x')"),
+        ("pyarrow", "m.table({'b': ['x', 'y']})", "value['b'][0]"),
+        ("pathlib", "m.Path('a/b')", "str(value), value.parent, hash(value)"),
+        ("re", "m.compile('a')", "value.match('a')"),
+        ("scipy.sparse", "m.csr_matrix(np.eye(3))", "value @ np.ones(3)"),
+        ("sklearn.linear_model", "m.Ridge().fit([[0], [1]], [0, 1])", "value.predict([[2]])"),
+        ("sklearn.ensemble", "m.RandomForestClassifier(2).fit([[0], [1]], [0, 1])", "value.predict([[2]])"),
+        ("torch", "m.nn.Linear(2, 2)", "value(m.ones(2))"),
+    ],
+)
+def test_reading_the_object_of_a_library_is_no_change(module, create, call):
+    namespace = {"__name__": "__main__", "np": np, "m": pytest.importorskip(module)}
+    namespace["value"] = pickle.loads(pickle.dumps(eval(create, namespace)))
+    state = FunctionState(function := eval(f"lambda: ({call})", namespace))
+    for _ in range(3):
+        function()
+        state.extend()
+        assert not state.has_changed()
 
 
 def test_a_module_is_watched_once_a_call_has_imported_it(monkeypatch, tmp_path):

@@ -100,7 +100,8 @@ class _Pickler(RecordingPickler):
     bytes_max = SMALL_BYTES
 
     def reducer_override(self, value: Any) -> Any:
-        reduced = super().reducer_override(value)
+        # pandas creates new Arrow arrays for each pickle, so their identities differ.
+        reduced = NotImplemented if type(value).__module__ == "pyarrow.lib" else super().reducer_override(value)
         if reduced is NotImplemented and hasattr(type(value), "nbytes") and value.nbytes > self.bytes_max:
             raise OverflowError("pickling a mapped array would read its whole file")
         return reduced
@@ -111,8 +112,8 @@ class _LargePickler(_Pickler):
 
 
 def _is_collection(value: Any) -> bool:
-    if type(value).__module__ == "numpy" and hasattr(value, "flags"):
-        return bool(value.flags.writeable) and not hasattr(value, "filename")
+    if type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
+        return bool(value.flags.writeable)
     return isinstance(value, dict | list | set | deque | bytearray) and len(value) > ITEMS_MAX
 
 

@@ -36,9 +36,11 @@ SAMPLE_S = 0.05  # the calls of this much time give an estimate; a chunk is mean
 OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls are offered again
 # A call is worth moving if it takes longer than this, plus the time for its input and output at this rate.
 CALL_MIN_S, BYTES_PER_S = 0.0005, 10e6
+HALF_LIFE_S = 1.0  # of a sample's weight, in the run time of later calls
 CHECK_SHARE = 0.1  # of a chunk's time
 OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever workers have taken all
-OFFERS_MAX = 8  # for each CPU. Those after a long call stay unread until it ends
+OFFERS_MAX = 2  # for each CPU
+UNREAD_MAX = 1024  # further chunks that have finished, and wait for an earlier one
 WINDOW_CHUNKS = 32  # a step reads ahead until it has this many chunks for each CPU
 RECHECK_S = 0.25  # how soon a waiting task notices a chunk that is on offer again, because its helper has died
 # A waiting task lends its CPU only once its helpers are this late. Their calls may wait for tasks that need it.
@@ -170,6 +172,7 @@ class _Offer:
     stop: int
     ref: Any = None  # while a helper has it, or may take it
     outcomes: list[Outcome] | None = None
+    nbytes: int = 0  # of the outcomes
     is_final: bool = False  # its calls have changed the variables in this process, so they cannot be repeated
 
 
@@ -188,6 +191,7 @@ class Sharer:
         self._genuine: set[tuple[str, str]] = set()  # the failures of helpers that have recurred here
         self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
+        self._recent_s = self._recent_calls = 0.0
         self._offers_max = 0
         self._is_off, self._needs_sample = task.calls_max == 1, False
         # The current sample. The first call is left out, because it may load a model that helpers would load again.
@@ -271,11 +275,17 @@ class Sharer:
         if (now := perf_counter()) > self._due_s:
             self._needs_sample = False
             if self._calls:
-                self._call_s = (now - self._began_s) / self._calls
+                self._estimate(now - self._began_s, self._calls)
                 self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
             elif self._memory.first_call_s is None:
                 self._memory.first_call_s = now - self._began_s
             self._begin_sample()
+
+    def _estimate(self, seconds: float, calls: int) -> None:
+        """Follow a rise at once, and a fall only with the mean, because slow calls may be scattered among fast ones."""
+        weight = 0.5 ** (seconds / HALF_LIFE_S)
+        self._recent_s, self._recent_calls = weight * self._recent_s + seconds, weight * self._recent_calls + calls
+        self._call_s = max(seconds / calls, self._recent_s / self._recent_calls)
 
     def _begin_sample(self) -> None:
         self._calls, self._sample_bytes, self._began_s = 0, 0, perf_counter()
@@ -296,7 +306,7 @@ class Sharer:
         self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * self._workers())
         try:
             while True:
-                while offered < count and len(offers) < self._offers_allowed() and self._may_offer(calls):
+                while offered < count and self._has_room(offers) and self._may_offer(calls):
                     offers.append(self._offer(offered, count))
                     offered = offers[-1].stop
                 self._submit(calls, offers)
@@ -343,10 +353,13 @@ class Sharer:
         with nullcontext() if is_late else internal.keeping_cpu():
             return api.wait(refs, timeout=timeout, fetch_local=False)[0] if refs else []
 
-    def _offers_allowed(self) -> float:
-        """Return how many chunks may be unread. Their output is outside the execution's memory budget."""
+    def _has_room(self, offers: deque[_Offer]) -> bool:
+        """Return whether to offer another chunk. The output of unread ones is outside the execution's memory budget."""
         chunk_bytes = self._output_bytes * self._chunk_calls()
-        return min(self._offers_max, max(2, self._task.max_bytes / max(1.0, chunk_bytes)))
+        unfinished = sum(offer.outcomes is None for offer in offers)
+        nbytes = unfinished * chunk_bytes + sum(offer.nbytes for offer in offers)
+        fits = len(offers) < 2 or nbytes < self._task.max_bytes
+        return fits and unfinished < self._offers_max and len(offers) - unfinished < UNREAD_MAX
 
     def _offer_remainder(self, offers: deque[_Offer], done: _Offer) -> None:
         """Offer the calls that a chunk has not made because it overran. None follow an error that ends the task."""
@@ -404,10 +417,10 @@ class Sharer:
 
     def _record(self, offer: _Offer, report: Report) -> None:
         offer.ref, offer.outcomes, self._progressed_s = None, report.outcomes, perf_counter()
+        offer.nbytes = report.nbytes
         if report.outcomes[-1].error is None and report.failure is None:  # a failure may be quick
-            self._call_s, self._output_bytes = (
-                total / len(report.outcomes) for total in (report.seconds, report.nbytes)
-            )
+            self._estimate(report.seconds, len(report.outcomes))
+            self._output_bytes = report.nbytes / len(report.outcomes)
         if report.outcomes[-1].is_abandoned or report.outcomes[-1].remainder:
             self._output_bytes = self._task.max_bytes + 1
         for warning in report.warnings:
