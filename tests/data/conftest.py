@@ -13,6 +13,8 @@ def two_cpus() -> Iterator[None]:
     options = zmesh.data.DataContext.get_current().execution_options
     with zmesh.testing.mesh(num_cpus=2), pytest.MonkeyPatch.context() as patch:
         patch.setattr(options, "resource_limits", options.resource_limits.copy(cpu=2))
+        # The actor of `streaming_split` installs a copy, which here would keep the limit for later tests.
+        patch.setattr(zmesh.data.DataContext, "_current", zmesh.data.DataContext.get_current())
         yield
 
 
