@@ -135,11 +135,13 @@ def run_alone(interface, situation, nodes, folder):
 
 @cells("Ctrl-C")
 @pytest.mark.expects_warnings("train.interrupted", "tune.interrupted")
+@pytest.mark.expects_warnings("session.dropped_work")  # Ctrl-C cancels tasks only while the program waits
 def test_interface_works_after_ctrl_c(interface, nodes, tmp_path):
     run_alone(interface, "Ctrl-C", nodes, tmp_path)
 
 
 @cells("handler")
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_interface_works_after_a_signal_handler_has_raised(interface, nodes, tmp_path):
     run_alone(interface, "handler", nodes, tmp_path)
 

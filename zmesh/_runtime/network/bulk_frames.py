@@ -9,6 +9,7 @@ These messages normally use the object transfer sockets. If one side is a remote
 blocked, they are *tunnelled* through the control sockets instead.
 """
 
+import functools
 import struct
 
 from zmesh._base.dataclass import dataclass
@@ -33,3 +34,12 @@ class ChunkRequest:
     offset: int
     length: int
     forbids_referral: bool
+
+
+@functools.cache
+def keep_buffers() -> None:
+    """Have the C library reuse the memory of frames, instead of mapping new pages for each.
+
+    Freeing a large allocation raises how much it retains. Source: mallopt(3), M_MMAP_THRESHOLD.
+    """
+    bytes(16 * CHUNK_BYTES)

@@ -190,12 +190,9 @@ class BulkReceiver:
         local segment's memory.
         """
         chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
-        try:
-            self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
-        except OSError as error:
-            self._finish(Finished(oid, _no_memory(error)))
-        else:
-            self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)
+        wire.keep_buffers()
+        self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
+        self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)
 
     def drop(self, oid: ObjectID) -> None:
         """Forget an object, and cancel its transfer if there is one."""
@@ -307,7 +304,7 @@ class BulkReceiver:
         if offset % mapped.chunk_bytes:
             return
         length = wire_bytes = min(mapped.chunk_bytes, mapped.nbytes - offset)
-        buffer = mapped.buffer(offset, length)
+        buffer = mapped.view[:length]
         if is_compressed:
             compressed = socket.recv(DONTWAIT)
             try:
@@ -329,8 +326,8 @@ class BulkReceiver:
         self._receiver.arrived(node, oid, offset, monotonic(), wire_bytes)
         if mapped.parked:
             self._bulk_server.serve_parked(oid, mapped)
-        if mapped.extent is not None and oid not in self._receiver.transfers:
-            self._segments.forget(oid)  # a small object is opened again for each request
+        if oid not in self._receiver.transfers:
+            self._segments.forget(oid)  # it is opened again if another host requests it
 
 
 def _no_memory(error: OSError) -> str:

@@ -1,15 +1,13 @@
 """Manages the memory mappings of objects that are being received from or sent to other hosts.
 
-Segments stay mapped between transfers, because receiving into a fresh mapping is several times slower. An object of
-up to 1 MiB is read and written through its descriptor instead, which costs less than mapping it. Only the transfer
-thread may use this module.
+Chunks are written through the segment's descriptor, which needs no page faults and allocates memory while further
+chunks arrive. An object above 1 MiB is mapped to be served. Only the transfer thread may use this module.
 """
 
 import os
 from collections import deque
 from time import monotonic
 
-from zmesh import _system
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.store.object_transfer import CHUNK_BYTES
 from zmesh._runtime.network.bulk_frames import ChunkRequest
@@ -18,7 +16,6 @@ from zmesh._wire.ids import ObjectID
 
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
 SERVED_MAPS_MAX = 256  # the maximum number of served objects that stay mapped
-DESTINATIONS_MAX = 4096  # maximum number of segments that stay mapped so that later fetches can reuse them
 # An object cannot be spilled for this long after another host has requested a chunk of it. The time is kept short
 # because a store that is full of such objects has no room to restore other requested objects from disk.
 IN_USE_S = 0.1
@@ -39,20 +36,13 @@ class Mapped:
     # Whether the object was produced on this host. If so, every node that fetches the object asks here first, so this
     # node can redirect requests to the nodes that already have a copy.
     original: bool = False
-    # The location of a small object that is being received. `view` is then a buffer that all such objects share.
+    # The location of an object that is being received. `view` is then a buffer that all such objects share.
     extent: Extent | None = None
     chunk_bytes: int = CHUNK_BYTES  # the size of the chunks in `received`
     complete_bytes: int = 0  # up to here, all chunks have arrived
-    is_new: bool = False  # whether the pages of `view` have yet to be mapped
-
-    def buffer(self, offset: int, length: int) -> memoryview:
-        """Return the memory into which to receive a chunk."""
-        if self.is_new:
-            _system.populate(self.view, offset, length)  # half the cost of a fault for each page
-        return self.view[offset : offset + length]
 
     def store(self, offset: int, chunk: memoryview) -> None:
-        """Copy a small object's chunk from the receive buffer to its segment. Do nothing for larger objects."""
+        """Copy a chunk from the receive buffer to its segment."""
         done = 0
         while self.extent is not None and done < len(chunk):
             done += os.pwrite(self.extent.fd, chunk[done:], self.extent.offset + offset + done)
@@ -82,10 +72,9 @@ class Segments:
 
     def __init__(self) -> None:
         self.objects: dict[ObjectID, Mapped] = {}
-        self._destinations: dict[int, memoryview] = {}  # writable views of this node's segments, by ID
         # Maps the ID of each segment that is being served to (read-only view, time of last use).
         self._sources: dict[int, tuple[memoryview, float]] = {}
-        self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a small object until it is written to its segment
+        self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a chunk until it is written to its segment
         self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
 
     @property
@@ -105,29 +94,9 @@ class Segments:
     # Receiving.
 
     def expect(self, oid: ObjectID, nbytes: int, chunk_bytes: int, extent: Extent, segment: int) -> None:
-        """Prepare a segment of this node to receive an object.
-
-        Raises:
-            OSError: the segment's memory cannot be allocated.
-        """
-        if extent.size <= CHUNK_BYTES:
-            self.objects[oid] = Mapped(
-                self._buffer[:nbytes], nbytes, {}, monotonic(), segment, extent=extent, chunk_bytes=chunk_bytes
-            )
-            return
-        if is_new := segment not in self._destinations:
-            if len(self._destinations) >= DESTINATIONS_MAX:
-                del self._destinations[next(iter(self._destinations))]
-            _system.allocate(extent.fd, extent.offset, extent.size)
-            self._destinations[segment] = extent.map(writable=True)
+        """Prepare a segment of this node to receive an object. The node keeps it open until the transfer has ended."""
         self.objects[oid] = Mapped(
-            self._destinations[segment][:nbytes],
-            nbytes,
-            {},
-            monotonic(),
-            segment,
-            chunk_bytes=chunk_bytes,
-            is_new=is_new,
+            self._buffer, nbytes, {}, monotonic(), segment, extent=extent, chunk_bytes=chunk_bytes
         )
 
     # Serving.
@@ -172,7 +141,7 @@ class Segments:
 
     def forget_segment(self, segment: int) -> None:
         """Unmap a local segment that the store has freed."""
-        self._destinations.pop(segment, None)
+        self._sources.pop(segment, None)
 
     def unmap(self, segments: list[int]) -> tuple[list[int], list[int]]:
         """Unmap the given segments unless they are in use. Return (unmapped segments, segments still in use)."""
@@ -192,5 +161,4 @@ class Segments:
         closed = [segment for segment in segments if segment not in busy]
         for segment in closed:
             self._sources.pop(segment, None)
-            self._destinations.pop(segment, None)
         return closed, list(busy)

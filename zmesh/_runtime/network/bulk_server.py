@@ -225,6 +225,7 @@ class BulkServer:
 
     def _send_chunk(self, oid: ObjectID, mapped: Mapped, request: ChunkRequest) -> None:
         chunk = mapped.read(request.offset, request.length)
+        wire.keep_buffers()
         mapped.used_s = monotonic()
         if mapped.served % SAMPLE_EVERY == 0:
             sample = chunk[:SAMPLE_BYTES]
@@ -234,7 +235,7 @@ class BulkServer:
         header = wire.CHUNK_HEADER.pack(wire.CHUNK, oid, request.offset, mapped.compress)
         payload = lz4.block.compress(chunk, store_size=False) if mapped.compress else chunk
         # A copy's segment may be reused before ZeroMQ has sent the chunk.
-        self._send(request.client, header, payload, copy=mapped.nbytes <= CHUNK_BYTES or not mapped.original)
+        self._send(request.client, header, payload, copy=not (mapped.original or type(chunk.obj) is bytes))
 
     def _send_status(self, client: bytes, kind: bytes, oid: ObjectID, body: bytes) -> None:
         self._send(client, wire.STATUS_HEADER.pack(kind, oid) + body)
