@@ -3,6 +3,7 @@
 CHUNK_S = 0.02  # target duration of a chunk: overhead stays below 1 %, and the last chunks finish close together
 CHUNK_ITEMS_MAX = 10_000
 OVERRUN_S = 10 * CHUNK_S  # a chunk of automatic size stops after this time, so that all workers share its other items
+EARLY_STRETCH = 7  # chunks may take this many times as long while each worker has several of them ahead
 OVERHEAD_SHARE_MAX = 0.1  # of a chunk's duration. Sending is slow if all items refer to one large object
 
 
@@ -18,6 +19,7 @@ class ChunkSizer:
         self._overhead_share, self._is_overhead_current = OVERHEAD_SHARE_MAX, False
         self._item_s: float | None = None
         self._overhead_s = 0.0
+        self._workers = 1
 
     @property
     def overrun_s(self) -> float:
@@ -31,6 +33,12 @@ class ChunkSizer:
     def begin_map(self, workers: int) -> None:
         """Prepare for other items. One process sends the chunks of all workers, so each may take less of its time."""
         self._overhead_share, self._is_overhead_current = min(OVERHEAD_SHARE_MAX, 0.5 / workers), False
+        self._workers = workers
+
+    def size_for(self, items_left: int) -> int:
+        """Like `size`, but larger far from the end, as in guided self-scheduling."""
+        early = int(EARLY_STRETCH * CHUNK_S / self._item_s) if self._item_s else 1
+        return max(self.size, min(early, 2 * EARLY_STRETCH * self.size, items_left // (4 * self._workers)))
 
     def record_overhead(self, seconds: float) -> None:
         """Count the time that a chunk has taken beyond that of its items. The shortest such time applies."""

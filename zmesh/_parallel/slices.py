@@ -139,7 +139,7 @@ class Slice(Call):
         """Prepare this call for sending. Return the items that it has no room for. Requires the Executor's lock."""
         own, stop = self.range, self.range.stop
         if not own.cancelled():
-            own.stop = min(stop, own.start + own.map.sizer.size)
+            own.stop = min(stop, own.start + own.map.sizer.size_for(own.map.items_left))
             self.args = own.map.series, own.map.sizer.overrun_s, own.chunk.items[own.start : own.stop]
         return Slice(own.map, own.chunk, own.stop, stop) if own.stop < stop else None
 

@@ -61,6 +61,14 @@ def test_generated_schedules_give_the_serial_outcome(seed):
             assert future.result(0) == [-item for item in chunk]
 
 
+def test_slices_shrink_towards_the_end_of_a_map():
+    sizer = chunk_sizes.ChunkSizer()
+    sizer.begin_map(workers=4)
+    assert sizer.size_for(10_000) == 1
+    sizer.record(0.015, 1)
+    assert [sizer.size_for(left) for left in (10_000, 64, 10)] == [9, 4, 1]
+
+
 def test_the_slow_items_of_one_chunk_are_shared():
     def work(seconds):
         time.sleep(seconds)
