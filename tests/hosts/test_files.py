@@ -321,7 +321,7 @@ def test_what_the_program_removes_with_a_command_does_not_come_back(cluster, com
         ("subprocess.run(['tee', '-a', 'large'], input=text.encode(), stdout=subprocess.DEVNULL)", "files.replaced"),
     ],
 )
-@pytest.mark.expects_warnings("files.conflict")
+@pytest.mark.expects_warnings("files.conflict", "files.replaced")
 def test_an_output_that_was_not_sent_is_replaced_silently_only_by_a_whole_file(cluster, task, warning):
     if "h5py" in task:
         pytest.importorskip("h5py")

@@ -14,7 +14,7 @@ KEYS_MAX = 4096  # a warning with more keys than this may be given again
 LENGTH_MAX = 10_000  # of a text or key, in characters
 REPEAT_S = 60.0  # how soon a process that outlives programs logs the same warning again
 # Status messages: zmesh cannot tell whether anything is wrong, as with a wait that may end by itself.
-STATUSES = ("connect.still_waiting", "data.waiting_reader", "files.replaced")
+STATUSES = ("connect.still_waiting", "data.waiting_reader")
 
 Route = Callable[[str, str, str], None]  # takes a warning's name, text and key
 

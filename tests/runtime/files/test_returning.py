@@ -670,7 +670,7 @@ def test_an_open_file_is_not_replaced(tmp_path, caplog, holder):
         ("wrote_ns", "SQLite format 3\0"),
         ("unseen", "PAR1"),
         ("unseen", "PK\3\4" + "\0" * 26 + "model/data.pkl"),
-        ("unseen", ""),
+        pytest.param("unseen", "", marks=pytest.mark.expects_warnings("files.replaced")),
         pytest.param("unseen", "SQLite format 3\0", marks=CONFLICT),
         *(pytest.param(case, "PAR1", marks=CONFLICT) for case in ("edited", "appended", "read")),
     ],

@@ -60,8 +60,10 @@ def report_replaced(versions: Sequence[Version]) -> None:
     if replacing := [version for version in versions if version.replaced]:
         warn(
             "files.replaced",
-            f"{_names(replacing)} was created anew on {_hosts(replacing)}. The earlier output, which was not sent, is "
-            f"kept as {some(version.replaced for version in replacing)}. Tasks can add to one only with ZMESH_SHARE",
+            f"a command or compiled code on {_hosts(replacing)} wrote {_names(replacing)} without the earlier version, "
+            "which that host did not have, so nothing was appended to that. It is kept as "
+            f"{some(version.replaced for version in replacing)}. If tasks overwrite such an output, delete it in the "
+            f"program first. {SHARE_ADVICE}",
         )
 
 
