@@ -96,6 +96,7 @@ class Conflicts:
         sent = {(one.change.name, one.change.sent) for one in group if one.change.name != name + wal.INDEX}
         return (
             os.path.realpath(path) == path
+            and not self._originals.is_rewritten(path, local[name])
             and sent == {(other, digest) for other, digest in local.items() if digest}
             and all(
                 not one.problem
