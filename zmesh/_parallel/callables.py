@@ -8,7 +8,7 @@ call, as in ProcessPoolExecutor.
 
 import functools
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sized
 from typing import Any, NamedTuple
 
 from zmesh._parallel import members, memmaps
@@ -53,6 +53,10 @@ class Captured:
         """Return the callable and the arguments to send for a call."""
         return self, args, kwargs
 
+    def for_inputs(self, *iterables: Iterable[Any]) -> "Captured":
+        """Prepare for the items of a map. A generator among its inputs may change the callable between them."""
+        return self
+
 
 class _WithMembers(Captured):
     """A callable that arguments may be part of; see members.py. It keeps the callable alive, so it is not cached."""
@@ -62,19 +66,25 @@ class _WithMembers(Captured):
     ) -> None:
         super().__init__(plain.code, plain.rest)
         self._plain, self._capturer = plain, capturer
-        self._indices = {id(instance): index for index, instance in enumerate(instances)}
+        self._members, self._may_change = members.Members(instances), False
         self._caller: Any = functools.partial(members.call_by_value, function, instances)
         self._captured: Captured | None = None
         if type(function) is functools.partial and _SERIES_MARK in vars(function):
             keep_for_series(self._caller)
 
     def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple[Captured, Any, dict[str, Any]]:
-        new_args, new_kwargs = (members.with_indices(value, self._indices) for value in (args, kwargs))
-        if self._captured is None:
-            if new_args is args and new_kwargs is kwargs:
+        indexed = self._members.with_indices(given := (args, kwargs))
+        if indexed is not given and (self._captured is None or self._may_change):
+            current = self._capturer.capture(self._caller)
+            self._captured = self._captured or current
+            if current.rest != self._captured.rest:  # only a copy of the argument has its current state
                 return self._plain, args, kwargs
-            self._captured = self._capturer.capture(self._caller)
-        return self._captured, new_args, new_kwargs
+        args, kwargs = indexed
+        return self._captured or self._plain, args, kwargs
+
+    def for_inputs(self, *iterables: Iterable[Any]) -> Captured:
+        self._may_change = not all(isinstance(iterable, Sized) for iterable in iterables)
+        return self
 
 
 class _Code(NamedTuple):

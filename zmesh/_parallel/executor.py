@@ -267,19 +267,21 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         deadline = None if timeout is None else monotonic() + timeout
         items = zip(*iterables, strict=False)
         if chunksize == 1:
-            submitted = self._submit_each(fn, items)
+            submitted = self._submit_each(fn, items, iterables)
             return iter_results(deque(islice(submitted, buffersize)), submitted, deadline)
         each: Callable[..., list[R]] = partial(call_each, fn)
-        submitted_chunks = self._submit_each(each, zip(chunks_of(items, chunksize), strict=True))
+        submitted_chunks = self._submit_each(each, zip(chunks_of(items, chunksize), strict=True), iterables)
         results = iter_results(deque(islice(submitted_chunks, buffersize)), submitted_chunks, deadline)
         return flatten(results)
 
-    def _submit_each(self, function: Callable[..., R], items: Iterable[tuple[Any, ...]]) -> "Iterator[AnyFuture[R]]":
+    def _submit_each(
+        self, function: Callable[..., R], items: Iterable[tuple[Any, ...]], inputs: Iterable[Iterable[Any]]
+    ) -> "Iterator[AnyFuture[R]]":
         if getattr(self.submit, "__func__", None) is not Executor.submit:  # tqdm has put its own there
             yield from (self.submit(function, *args) for args in items)
             return
         completions: SimpleQueue[None] = SimpleQueue()
-        captured = self._capture(function)
+        captured = self._capture(function).for_inputs(*inputs)
         for args in items:
             item: ItemFuture[R] = ItemFuture(completions)
             self._add(Call(*captured.for_arguments(args, _NO_KEYWORDS), item))

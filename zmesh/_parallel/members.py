@@ -4,46 +4,53 @@ The standard pools pickle both together. An Executor sends the callable only onc
 index among the callable's *members*, the instances of the program's classes that it contains.
 """
 
+import operator
 from collections.abc import Callable
 from typing import Any
 
-DEPTH_MAX = 4  # how deep in tuples, lists and dicts an argument's members are found
+DEPTH_MAX = 5  # how deep in tuples, lists and dicts members are found, counted from `(args, kwargs)`
 _MARK = "zmesh member"  # `slice(_MARK, index)` stands for a member
 _CONTAINERS = frozenset((tuple, list, dict))
 
 
-def with_indices(value: Any, indices: dict[int, int], depth: int = DEPTH_MAX) -> Any:
-    """Return a value with indices in place of members, given by their IDs, or the value itself if it has none."""
-    if id(value) in indices:
-        return slice(_MARK, indices[id(value)])
-    if type(value) not in _CONTAINERS or depth < 0:
-        return value
-    items = value.values() if type(value) is dict else value
-    if indices.keys().isdisjoint(map(id, items)) and _CONTAINERS.isdisjoint(map(type, items)):
-        return value
-    replaced = [with_indices(item, indices, depth - 1) for item in items]
-    if all(new is old for new, old in zip(replaced, items, strict=True)):
-        return value
-    return dict(zip(value, replaced, strict=True)) if type(value) is dict else type(value)(replaced)
+def _make_functions() -> tuple[Callable[..., Any], Callable[..., Any]]:
+    def replaced(value: Any, classes: Any, replace: Any, memo: dict[int, Any], depth: int = DEPTH_MAX) -> Any:
+        """Apply `replace` to the instances of `classes` in a value. Only the containers that change are copied."""
+        if type(value) not in _CONTAINERS:
+            return replace(value) if type(value) in classes else value
+        if id(value) not in memo and depth >= 0:
+            memo[id(value)], items = value, value.values() if type(value) is dict else value
+            kinds = {*map(type, items)}
+            if not (kinds.isdisjoint(classes) and kinds.isdisjoint(_CONTAINERS)):
+                new = [replaced(item, classes, replace, memo, depth - 1) for item in items]
+                if any(map(operator.is_not, new, items)):
+                    memo[id(value)] = dict(zip(value, new, strict=True)) if type(value) is dict else type(value)(new)
+        return memo.get(id(value), value)
 
-
-def _make_caller() -> Callable[..., Any]:
     def call_with_members(function: Any, members: list[Any], /, *args: Any, **kwargs: Any) -> Any:
-        def restored(value: Any, depth: int) -> Any:
-            if type(value) is slice and type(value.start) is str and value.start == _MARK:
-                return members[value.stop]
-            if type(value) not in _CONTAINERS or depth < 0:
-                return value
-            items = value.values() if type(value) is dict else value
-            replaced = [restored(item, depth - 1) for item in items]
-            if all(new is old for new, old in zip(replaced, items, strict=True)):
-                return value
-            return dict(zip(value, replaced, strict=True)) if type(value) is dict else type(value)(replaced)
+        def member(index: Any) -> Any:
+            return members[index.stop] if type(index.start) is str and index.start == _MARK else index
 
-        return function(*restored(args, DEPTH_MAX), **restored(kwargs, DEPTH_MAX))
+        args, kwargs = replaced((args, kwargs), {slice}, member, {})
+        return function(*args, **kwargs)
 
     call_with_members.__qualname__ = "call_with_members"  # unlike other local functions, it is worth caching
-    return call_with_members
+    return replaced, call_with_members
 
 
-call_by_value = _make_caller()  # for the workers of earlier releases
+_replaced, call_by_value = _make_functions()  # for the workers of earlier releases
+
+
+class Members:
+    """The members of one callable, which the caller keeps alive."""
+
+    def __init__(self, instances: list[Any]) -> None:
+        self._indices = {id(instance): index for index, instance in enumerate(instances)}
+        self._classes = {*map(type, instances)}
+
+    def with_indices(self, value: Any) -> Any:
+        """Return a value with indices in place of members, or the value itself if it has none."""
+        return _replaced(value, self._classes, self._index_of, {})
+
+    def _index_of(self, value: Any) -> Any:
+        return slice(_MARK, self._indices[id(value)]) if id(value) in self._indices else value

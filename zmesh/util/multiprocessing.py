@@ -359,7 +359,7 @@ class Pool(SentAsStub, standard.Pool):
     ) -> Iterator[Any]:
         self._check_running()
         chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
-        captured: Any = self._executor._capture(func if chunksize == 1 else partial(_each, func))
+        captured: Any = self._executor._capture(func if chunksize == 1 else partial(_each, func)).for_inputs(iterable)
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
         feeder = _Feeder(partial(self._executor.submit, captured), items, ordered=ordered)
         self._feeders = [other for other in self._feeders if other.thread.is_alive()] + [feeder]

@@ -24,6 +24,12 @@ class System:
     def __init__(self):
         self.bodies = [Body() for _ in range(30)]
 
+    def mass(self, body):
+        return body.mass
+
+    def are_same(self, first, second):
+        return first is second
+
     def index(self, body):
         while isinstance(body, list | dict):
             body = body[0]
@@ -37,6 +43,7 @@ class System:
         lambda pool, _, function, items: pool.map(function, items, 4),
         lambda pool, _, function, items: pool.starmap(function, [([{0: item}],) for item in items]),
         lambda pool, _, function, items: pool.imap(function, items),
+        lambda pool, _, function, items: pool.imap(function, iter(items)),
         lambda pool, _, function, items: pool.imap(function, items, 4),
         lambda pool, _, function, items: [pool.apply(function, (), {"body": item}) for item in items],
         lambda _, executor, function, items: executor.map(function, items),
@@ -50,6 +57,24 @@ def test_an_argument_is_the_same_object_as_in_its_callable(run):
     with Pool(2) as pool, zmesh.Executor(2) as executor:
         for function in system.index, functools.partial(System.index, system):
             assert [*run(pool, executor, function, items)] == [*map(function, items)]
+
+
+def test_a_generator_may_change_the_part_that_it_yields():
+    def weighed(system):
+        for number, body in enumerate(system.bodies):
+            body.mass = number
+            yield body
+
+    with Pool(2) as pool, zmesh.Executor(2) as executor:
+        for run in pool.imap, executor.map:
+            system = System()
+            assert [*run(system.mass, weighed(system))] == [*range(30)]
+
+
+def test_a_list_of_parts_is_copied_once():
+    system = System()
+    with zmesh.Executor(1) as executor:
+        assert executor.submit(system.are_same, system.bodies, second=system.bodies).result()
 
 
 def test_each_worker_has_its_own_name_and_number():
