@@ -82,6 +82,7 @@ def test_ctrl_c_is_not_missed_if_it_arrives_just_before_get_blocks(
 
 
 @pytest.mark.parametrize("kind", ["task", "method", "stream"])
+@pytest.mark.expects_warnings("session.dropped_work")  # it waits for none of its tasks
 def test_ctrl_c_during_a_submission_loop_always_raises_keyboard_interrupt(
     kind: str, alarm: Callable[[float], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
