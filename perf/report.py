@@ -39,6 +39,7 @@ HEADLINES = (
     "Actor calls/s",
     "Overhead in small programs on one host, geometric mean of relative times",
     "Data movement on 10 MB/s links, geometric mean of time / ideal",
+    "Arrays on unlimited links, geometric mean of time / ideal",
     "Share 64 MB with 8 tasks, ms",
     "Import, start and first result, ms",
     "Memory with two idle workers, MiB",

@@ -187,6 +187,7 @@ between_hosts("another_array_of_500_mb", 1, 500)
 between_hosts("arrays_of_1_mb", 500, 1)
 
 if __name__ == "__main__":
-    for pickler in ("cloudpickle", *["ray.cloudpickle"] * (sys.argv[1] == "ray")):  # peers send no modules
-        importlib.import_module(pickler).register_pickle_by_value(base)
+    if sys.argv[1] == "ray":  # it sends no modules
+        for pickler in "cloudpickle", "ray.cloudpickle":
+            importlib.import_module(pickler).register_pickle_by_value(base)
     base.main(SETTINGS[os.environ["UNEVEN_SETTING"]])
