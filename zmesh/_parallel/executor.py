@@ -36,7 +36,7 @@ from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
-from zmesh._parallel.slices import SlicedMap, calls_expected, cut_front, record_overhead
+from zmesh._parallel.slices import SlicedMap, any_chunk_failed, calls_expected, cut_front, record_overhead
 from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import WorkerExit
 from zmesh._parallel.worker_proxy import STALL_MAX_S, STALL_ROUND_TRIPS, STALL_S, Call, WorkerProxy
@@ -494,7 +494,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         started_s, count = monotonic(), len(calls)
         sent: dict[int, Call] = {}  # {id of a ref: its call}
         is_alive = True
-        timed = calls.copy() if self._has_slices and worker.has_loaded(calls[0].function) else []
+        batch = calls.copy() if self._has_slices else []
+        timed = batch if worker.has_loaded(calls[0].function) else []
         try:
             with by_value.for_pool(self._destination):
                 refs = self._send(worker, calls, sent)
@@ -520,6 +521,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             return False
         record_overhead(timed, monotonic() - started_s - self._round_trip_s)
         worker.record_batch(count, monotonic() - started_s, self._stall_s)
+        if any_chunk_failed(batch):  # a worker runs its whole batch, even the slices that follow a failed one
+            worker.batch_size = min(worker.batch_size, 1)
         if worker.is_leaking and self._replaces_leaking:
             worker.retire()
         return is_alive

@@ -2,7 +2,7 @@
 
 A chunk waits in the Executor's queue as one *slice*. Before a slice is sent, it is cut to the size that chunk_sizes.py
 chooses, and the remainder keeps its place. A slice that overruns returns its other items to the front of the queue.
-Each chunk still has one outcome: its results, or the error of its first failing item, after which no later item starts.
+Each chunk still has one outcome: its results, or the error of its first failing item, after which no more are sent.
 """
 
 import functools
@@ -155,6 +155,11 @@ def record_overhead(calls: Sequence[Call], seconds: float) -> None:
     ranges = [call.range for call in calls if type(call) is Slice and call.range.seconds is not None]
     if ranges and len(ranges) == len(calls):
         ranges[-1].map.sizer.record_overhead((seconds - sum(one.seconds or 0.0 for one in ranges)) / len(ranges))
+
+
+def any_chunk_failed(calls: Iterable[Call]) -> bool:
+    """Return whether one of these calls is a slice of a chunk that has failed."""
+    return any(type(call) is Slice and call.range.chunk.error is not None for call in calls)
 
 
 def cut_front(calls: deque[Call], count: int) -> int:

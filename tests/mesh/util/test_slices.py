@@ -97,7 +97,7 @@ def test_a_function_that_always_fails_is_not_called_for_every_item(tmp_path):
 
     with Pool(2) as pool, pytest.raises(KeyError, match=r"^0$"):
         pool.map(fail, range(10_000))
-    assert len(os.listdir(tmp_path)) < 200
+    assert len(os.listdir(tmp_path)) <= 8 * 2  # each worker may try each chunk
 
 
 def test_terminating_the_pool_ends_a_map(tmp_path):
