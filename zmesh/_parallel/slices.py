@@ -153,7 +153,7 @@ def calls_expected(calls: Iterable[Call]) -> int:
 def record_overhead(calls: Sequence[Call], seconds: float) -> None:
     """Measure the overhead of slices, if a batch of calls that took this long had only finished ones."""
     ranges = [call.range for call in calls if type(call) is Slice and call.range.seconds is not None]
-    if ranges and len(ranges) == len(calls):
+    if ranges and len(ranges) == len(calls) and ranges[-1].map.items_left:  # or the next map may have begun
         ranges[-1].map.sizer.record_overhead((seconds - sum(one.seconds or 0.0 for one in ranges)) / len(ranges))
 
 

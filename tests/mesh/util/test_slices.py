@@ -69,6 +69,16 @@ def test_slices_shrink_towards_the_end_of_a_map():
     assert [sizer.size_for(left) for left in (10_000, 64, 10)] == [9, 4, 1]
 
 
+def test_the_overhead_of_a_finished_map_does_not_count_for_the_next():
+    sizer = chunk_sizes.ChunkSizer()
+    call, _ = slices.SlicedMap(None, sizer, None).add((0,))
+    call.future.set_result((0.03, [0]))
+    sizer.begin_map(workers=2)
+    slices.record_overhead([call], 0.031)
+    sizer.record_overhead(0.1)
+    assert sizer.size == 33
+
+
 def test_the_slow_items_of_one_chunk_are_shared():
     def work(seconds):
         time.sleep(seconds)
