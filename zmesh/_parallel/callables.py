@@ -8,7 +8,7 @@ call, as in ProcessPoolExecutor.
 
 import functools
 import pickle
-from collections.abc import Callable, Iterable, Sized
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from zmesh._parallel import members, memmaps
@@ -53,6 +53,10 @@ class Captured:
         """Return the callable and the arguments to send for a call."""
         return self, args, kwargs
 
+    def has_members_in(self, items: list[Any]) -> bool:
+        """Return whether some items are parts of the callable, and would be sent as such."""
+        return False
+
     def for_inputs(self, *iterables: Iterable[Any]) -> "Captured":
         """Prepare for the items of a map. A generator among its inputs may change the callable between them."""
         return self
@@ -69,8 +73,6 @@ class _WithMembers(Captured):
         self._members, self._may_change = members.Members(instances), False
         self._caller: Any = functools.partial(members.call_by_value, function, instances)
         self._captured: Captured | None = None
-        if type(function) is functools.partial and _SERIES_MARK in vars(function):
-            keep_for_series(self._caller)
 
     def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple[Captured, Any, dict[str, Any]]:
         indexed = self._members.with_indices(given := (args, kwargs))
@@ -82,8 +84,11 @@ class _WithMembers(Captured):
         args, kwargs = indexed
         return self._captured or self._plain, args, kwargs
 
+    def has_members_in(self, items: list[Any]) -> bool:
+        return self._members.with_indices(items) is not items
+
     def for_inputs(self, *iterables: Iterable[Any]) -> Captured:
-        self._may_change = not all(isinstance(iterable, Sized) for iterable in iterables)
+        self._may_change = any(map(members.may_change_members, iterables))
         return self
 
 

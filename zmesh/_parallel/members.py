@@ -4,13 +4,17 @@ The standard pools pickle both together. An Executor sends the callable only onc
 index among the callable's *members*, the instances of the program's classes that it contains.
 """
 
+import itertools
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
+
+from zmesh._runtime.values import serialization
 
 DEPTH_MAX = 5  # how deep in tuples, lists and dicts members are found, counted from `(args, kwargs)`
 _MARK = "zmesh member"  # `slice(_MARK, index)` stands for a member
 _CONTAINERS = frozenset((tuple, list, dict))
+_PASSIVE = _CONTAINERS | {set, frozenset, range, str, type({}.keys()), type({}.values()), itertools.repeat}
 
 
 def _make_functions() -> tuple[Callable[..., Any], Callable[..., Any]]:
@@ -41,6 +45,11 @@ def _make_functions() -> tuple[Callable[..., Any], Callable[..., Any]]:
 _replaced, call_by_value = _make_functions()  # for the workers of earlier releases
 
 
+def may_change_members(iterable: Iterable[Any]) -> bool:
+    """Return whether iterating over a value may run the program's code, as a generator does."""
+    return type(iterable) not in _PASSIVE
+
+
 class Members:
     """The members of one callable, which the caller keeps alive."""
 
@@ -49,8 +58,19 @@ class Members:
         self._classes = {*map(type, instances)}
 
     def with_indices(self, value: Any) -> Any:
-        """Return a value with indices in place of members, or the value itself if it has none."""
-        return _replaced(value, self._classes, self._index_of, {})
+        """Return a value with indices in place of members, or the value itself if it has none.
+
+        It is also returned if some members cannot be replaced, as in a set, since they must equal the others.
+        """
+        indexed = _replaced(value, self._classes, self._index_of, {})
+        return value if indexed is value or self._may_occur_in(indexed) else indexed
+
+    def _may_occur_in(self, value: Any) -> bool:
+        try:
+            _, _, instances = serialization.pack_split(value, "an argument")
+        except Exception:  # sending it will report this
+            return True
+        return any(id(instance) in self._indices for instance in instances)
 
     def _index_of(self, value: Any) -> Any:
         return slice(_MARK, self._indices[id(value)]) if id(value) in self._indices else value

@@ -339,11 +339,13 @@ class Pool(SentAsStub, standard.Pool):
         self._check_running()
         items, executor = list(iterable), self._executor
         size = chunksize or -(-len(items) // (4 * executor._workers_expected())) or 1
-        if chunksize or size == 1 or executor._max_tasks_per_child is not None:  # that limit counts chunks
-            captured: Any = executor._capture(partial(call_each if is_star else _each, func))
-            futures = [executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
+        may_slice = not chunksize and size > 1 and executor._max_tasks_per_child is None  # that limit counts chunks
+        captured: Any = executor._capture(sliced(func, is_star=is_star)) if may_slice else None
+        if may_slice and not captured.has_members_in(items):  # each chunk needs its own copy of those
+            futures = executor._submit_sliced(captured, chunks_of(items, size))
         else:
-            futures = executor._submit_sliced(executor._capture(sliced(func, is_star=is_star)), chunks_of(items, size))
+            captured = executor._capture(partial(call_each if is_star else _each, func))
+            futures = [executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
         return AsyncResult(futures, _chained, callback, error_callback)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]

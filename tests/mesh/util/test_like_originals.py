@@ -1,6 +1,8 @@
 """What scripts for the standard pools rely on besides the pools' methods."""
 
+import collections
 import functools
+import itertools
 import multiprocessing
 import time
 
@@ -26,6 +28,13 @@ class System:
 
     def mass(self, body):
         return body.mass
+
+    def grow(self, body):
+        body.mass = getattr(body, "mass", 0) + 1
+        return body.mass
+
+    def is_among(self, body, others):
+        return body in others
 
     def are_same(self, first, second):
         return first is second
@@ -69,6 +78,34 @@ def test_a_generator_may_change_the_part_that_it_yields():
         for run in pool.imap, executor.map:
             system = System()
             assert [*run(system.mass, weighed(system))] == [*range(30)]
+            system = System()
+            assert [*run(system.mass, WithLength(weighed(system)))] == [*range(30)]
+
+
+class WithLength:
+    def __init__(self, items):
+        self.items = items
+
+    def __len__(self):
+        return 30
+
+    def __iter__(self):
+        return self.items
+
+
+@pytest.mark.parametrize("container", [set, frozenset, dict.fromkeys, collections.deque])
+def test_an_argument_stays_identical_to_one_in_any_container(container):
+    system = System()
+    others, expected = container(system.bodies[:5]), [True] * 5 + [False] * 25
+    with Pool(2) as pool, zmesh.Executor(2) as executor:
+        assert pool.starmap(system.is_among, [(body, others) for body in system.bodies]) == expected
+        assert [*executor.map(system.is_among, system.bodies, itertools.repeat(others))] == expected
+
+
+def test_each_chunk_gets_fresh_parts_of_the_callable():
+    system = System()
+    with Pool(2) as pool:
+        assert pool.map(system.grow, system.bodies * 4) == [1] * 120
 
 
 def test_a_list_of_parts_is_copied_once():
