@@ -12,6 +12,7 @@ import re
 import uuid
 import weakref
 from collections.abc import Callable
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.extras import missing_package
@@ -173,8 +174,9 @@ class Memo:
         found = self._read(file) if self._folder.has(file) else None
         if found is not None:
             return found[0]
+        started_s = monotonic()
         value = self._function(*args, **kwargs)
-        shared.finish_task()  # a result that this rejects must not be cached
+        shared.finish_task(started_s)  # a result that this rejects must not be cached
         try:
             self._folder.write(file, value)
         except OSError as error:

@@ -46,6 +46,9 @@ class Exclusions:
         gitignore: Whether `.gitignore` files do.
         ignore_case: Whether patterns match names in any case.
 
+    Attributes:
+        links: The real path of each ignore file that has been read through a symbolic link, by the link's path.
+
     Raises:
         ConfigError: A pattern is invalid.
     """
@@ -60,6 +63,7 @@ class Exclusions:
         gitignore: bool = True,
         ignore_case: bool = False,
     ) -> None:
+        self.links: dict[str, str] = {}
         self._root = root
         self._rayignore = rayignore
         self._files = IGNORE_FILES if gitignore else IGNORE_FILES[:1]
@@ -107,6 +111,8 @@ class Exclusions:
                 path = os.path.join(self._root, directory, name)
                 if os.path.isfile(path):
                     rules, names = [*rules, *_read(path, directory)], names[:count]
+                    if os.path.islink(path):
+                        self.links[path] = os.path.realpath(path)
                     break
             path = os.path.join(self._root, directory, RAYIGNORE)  # as in Ray, it adds to the other files
             if self._rayignore and os.path.isfile(path):

@@ -1,6 +1,7 @@
 """The calls that differ between Linux and macOS when a machine shares its directories."""
 
 import contextlib
+import errno
 import fcntl
 import os
 import struct
@@ -9,6 +10,8 @@ import sys
 from zmesh import _system
 
 SEARCH: int = getattr(os, "O_PATH", os.O_RDONLY)  # opens a directory in order to look up names in it
+
+_is_in_memory: dict[int, bool] = {}  # by device
 
 
 def conflicting_lock(fd: int, is_exclusive: bool, start: int, length: int) -> tuple[bool, int, int] | None:
@@ -26,26 +29,30 @@ def conflicting_lock(fd: int, is_exclusive: bool, start: int, length: int) -> tu
     return None if kind == fcntl.F_UNLCK else (kind == fcntl.F_WRLCK, start, length)
 
 
-def track_mappings(fd: int, path: bytes) -> bool:
+def track_mappings(fd: int, path: bytes, device: int) -> bool:
     """Make sure that a later write through a mapping changes a file's times. Return False if that is impossible.
 
     Linux updates them only when a clean page is first written, so the pages of a file that any process has open for
-    writing are cleaned. A lease is refused for exactly those files. The caller must ignore SIGIO. macOS updates the
-    times when a mapping is flushed or removed.
+    writing are cleaned. A lease is refused for exactly those files. The pages of tmpfs are never clean. The caller must
+    ignore SIGIO. macOS updates the times when a mapping is flushed or removed.
     """
     set_lease = getattr(fcntl, "F_SETLEASE", None)
     if set_lease is None:
         return True
+    if device not in _is_in_memory:
+        _is_in_memory[device] = _system.is_in_memory(os.fsdecode(path))
+    if _is_in_memory[device]:
+        return False
     try:
         fcntl.fcntl(fd, set_lease, fcntl.F_RDLCK)
         fcntl.fcntl(fd, set_lease, fcntl.F_UNLCK)
-    except BlockingIOError:
+    except OSError:  # also if it belongs to another user, or its file system has no leases
         with contextlib.suppress(OSError):  # this waits for a write in progress, which has set the times already
             os.lseek(fd, 0, os.SEEK_DATA)
-        os.fsync(fd)
-        return not _system.is_in_memory(os.fsdecode(path))
-    except OSError:  # it belongs to another user, or its file system has no leases
-        pass
+        try:
+            os.fsync(fd)
+        except OSError as error:
+            return error.errno in (errno.EINVAL, errno.EROFS)  # as on squashfs, which cannot change
     return True
 
 

@@ -136,16 +136,72 @@ def test_each_task_whose_write_fails_is_failed_and_an_open_file_recovers(lab):
             def log(self, record):
                 with contextlib.suppress(OSError):
                     self.file.write(record)
+            def sync(self):
+                os.fsync(self.file.fileno())
         logger = Logger.remote()
         zmesh.get(logger.log.remote(b""))
         write("/mnt/brief/ballast", "x" * 65536)
         for _ in range(2):
             assert "No space left" in error_on(0, zmesh.get, logger.log.remote(b"lost"))
+        assert "No space left" in error_on(0, zmesh.get, logger.sync.remote())
         os.remove("/mnt/brief/ballast")
-        zmesh.get(logger.log.remote(b"kept"))
+        zmesh.get([logger.log.remote(b"kept"), logger.sync.remote()])
         assert read("/mnt/brief/log") == "kept"
     """
     finish(lab.program(program, share=".:/mnt/brief"))
+
+
+def test_a_failed_write_fails_its_call_even_if_another_call_ends_first(lab):
+    lab.as_root(0, "mkdir -p /mnt/tight; mount -t tmpfs -o size=4k none /mnt/tight")
+    program = """
+        import asyncio, contextlib
+        @zmesh.remote(resources={"h1": 1})
+        class Logger:
+            def __init__(self):
+                self.file, self.released = open("/mnt/tight/log", "ab", 0), asyncio.Event()
+            async def log(self):
+                self.file.write(bytes(8192))
+                await self.released.wait()
+            async def other(self):
+                pass
+            async def release(self):
+                self.released.set()
+        logger = Logger.remote()
+        logging = logger.log.remote()
+        error_on(0, zmesh.get, logger.other.remote())  # the mount cannot tell the calls apart
+        zmesh.get(logger.release.remote())
+        assert "No space left" in error_on(0, zmesh.get, logging)
+    """
+    finish(lab.program(program, share=".:/mnt/tight"))
+
+
+def test_a_mapped_update_on_tmpfs_is_seen(lab):
+    lab.as_root(0, "mkdir -p /mnt/memory; mount -t tmpfs none /mnt/memory")
+    program = """
+        import mmap
+        write("/mnt/memory/file", "a" * 99_999)
+        for letter in "bc":
+            with open("/mnt/memory/file", "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+                memory[0] += 1
+            time.sleep(0.1)
+            assert on(1, read, "/mnt/memory/file")[0] == letter
+    """
+    finish(lab.program(program, share=".:/mnt/memory"))
+
+
+def test_killing_a_command_that_waits_to_write_fails_no_task():
+    program = """
+        def write_until_killed():
+            writers = [subprocess.Popen(["dd", "if=/dev/zero", f"of={n}", "bs=1M"]) for n in range(8)]
+            time.sleep(2)
+            for writer in writers:
+                writer.kill()
+            return {writer.wait() for writer in writers}
+        assert on(1, write_until_killed) == {-9}
+        on(1, write, "later", "x" * 2_000_000)
+    """
+    with Machines(FULL, rate=2e6) as lab:
+        finish(lab.program(program))
 
 
 def test_a_read_only_shared_directory_is_not_called_unshared(lab):

@@ -161,6 +161,21 @@ def test_the_argument_of_init_takes_precedence_over_the_variable(tmp_path, monke
         assert not shares.is_shared(str(tmp_path / "file"))
 
 
+@pytest.mark.parametrize("named", ["data", "data/raw"])
+def test_a_named_directory_is_not_hidden_silently(tmp_path, named):
+    (tmp_path / "data/raw").mkdir(parents=True)
+    (tmp_path / ".zmeshignore").write_text("data/\n")
+    assert settings.describe([tmp_path / named])
+    with pytest.raises(ConfigError, match=r"\.zmeshignore hides \S*/data from"):
+        settings.describe([tmp_path, tmp_path / named])
+
+
+@pytest.mark.parametrize(("target", "result"), [("file", "EIO"), ("../../outside/file", b"public")])
+def test_an_ignore_file_cannot_be_a_link_to_a_shared_file(export, target, result):
+    (export.top / "shared/d/.zmeshignore").symlink_to(target)
+    assert export.read(export.root + b"/d/file") == result
+
+
 def test_the_variable_may_repeat_nest_and_link_directories(tmp_path, monkeypatch):
     (tmp_path / "a/b").mkdir(parents=True)
     (tmp_path / "link").symlink_to("a/b")

@@ -1,13 +1,15 @@
 """Validates the directories that a program shares, and describes them to nodes, agents and workers."""
 
 import contextlib
+import itertools
 import os
 import stat
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from zmesh._base import stamps, start
+from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE, is_text
 from zmesh._wire.constraints import shares_directories
 from zmesh.exceptions import ConfigError
@@ -92,6 +94,7 @@ def describe(given: object) -> Share | None:
         return None
     real_paths = dict(_resolve(setting, os.fsdecode(path)) for path in given)
     tops = outermost([*real_paths.values()])
+    _refuse_hidden(setting, real_paths.values(), tops)
     with contextlib.suppress(OSError):  # a shell keeps the links through which the user has entered a directory
         logical = os.environ.get("PWD", "")
         if os.path.isabs(logical) and is_text(logical + (real := os.path.realpath(logical, strict=True))):
@@ -113,6 +116,18 @@ def describe(given: object) -> Share | None:
         [*filter(is_text, os.get_exec_path())],
         platform(),
     )
+
+
+def _refuse_hidden(setting: str, paths: Iterable[str], tops: Sequence[str]) -> None:
+    """A directory inside another shared one follows that one's ignore files."""
+    for path, top in itertools.product(paths, tops):
+        names = os.path.relpath(path, top).split(os.sep) if path != top and is_below(path, top) else []
+        rules = Exclusions(os.sep, rayignore=False, gitignore=False)
+        for folder in itertools.islice(itertools.accumulate(names, os.path.join, initial=top), 1, None):
+            if rules.matches(folder[1:], is_directory=True):
+                raise ConfigError(
+                    f"{setting} names {path}, but {IGNORE_FILES[0]} hides {folder} from the hosts. Remove it there"
+                )
 
 
 def platform() -> str:

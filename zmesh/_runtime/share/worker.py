@@ -5,6 +5,8 @@ import errno
 import os
 import sys
 from importlib.machinery import FileFinder, ModuleSpec
+from math import inf
+from time import monotonic
 from types import ModuleType
 
 import msgpack
@@ -43,6 +45,7 @@ class Shared:
         self.is_detached = False
         self._has_view = False
         self._status = -1
+        self._failure = -inf, 0, ""  # the latest error that fails tasks: (when it was read, number, note)
 
     def enter(self, view: View) -> None:
         """Join the mount's namespaces. The process must have only one thread."""
@@ -122,19 +125,30 @@ class Shared:
         """Make the files that earlier tasks have left mapped for writing current."""
         os.pread(self._status, 1, STATUS_BEGIN)
 
-    def finish_task(self) -> None:
+    def finish_task(self, started_s: float) -> None:
         """Wait until this worker's writes have reached the program's machine.
+
+        Args:
+            started_s: When the task began. An error fails all calls that were running, since any may have caused it.
 
         Raises:
             OSError: A write has failed, or a file could not be reached, even if the task has ignored that.
         """
-        for number, note, fails_task in self.take_errors():
+        self._take_notes()
+        failed_s, number, note = self._failure
+        if failed_s >= started_s:
+            raise OSError(number, note)
+
+    def _take_notes(self) -> list[str]:
+        errors = self.take_errors()
+        for number, note, fails_task in reversed(errors):
             if fails_task:
-                raise OSError(number, note)
+                self._failure = monotonic(), number, note
+        return [note for _, note, _ in errors]
 
     def explain(self, error: BaseException) -> None:
         """Like `finish_task`, for a task that has failed anyway: add the causes of file errors to its exception."""
-        notes = [note for _, note, _ in self.take_errors()]
+        notes = self._take_notes()
         if isinstance(error, OSError) and self.view.status_file:
             if error.errno == errno.EROFS and self.view.scaffolds:
                 paths = (

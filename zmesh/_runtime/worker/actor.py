@@ -155,10 +155,11 @@ class ActorProcess:
         cls, self.description, checkpoint_plan = definition
         if self._plan["async"]:
             self.loop = self._new_loop()
+        started_s = monotonic()
         try:
             with contextlib.nullcontext() if self.loop is None else self.loop.constructing():
                 self.instance = cls(*args, **kwargs)
-            shared.finish_task()
+            shared.finish_task(started_s)
             if checkpoint_plan is not None:
                 self.checkpoints = self._new_checkpoints(*checkpoint_plan)
                 self.checkpoints.restore(is_restart=self.restarts > 0)

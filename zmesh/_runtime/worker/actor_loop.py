@@ -381,7 +381,7 @@ class ActorLoop:
             if call.stopped is not None:
                 await values.aclose()
                 break
-        shared.finish_task()
+        shared.finish_task(call.started)
         return stream_ended(call)
 
     @contextlib.contextmanager

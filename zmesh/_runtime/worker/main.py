@@ -353,7 +353,7 @@ class Worker:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
         if self._checks_host:
             self._check_host()
-            shared.finish_task()
+            shared.finish_task(running.started)
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
             if plain is not None:
@@ -520,14 +520,14 @@ class Worker:
                 if hasattr(values, "close"):
                     values.close()  # raises GeneratorExit at the generator's current `yield`
                 break
-        shared.finish_task()
+        shared.finish_task(running.started)
         return stream_ended(running)
 
     def send_item(self, running: Running, value: Any) -> None:
         """Serialize an item that a generator task has yielded, and send it to the task's owner."""
         if self._checks_host:
             self._check_host()
-            shared.finish_task()
+            shared.finish_task(running.started)
         status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn(poll=False) as now:

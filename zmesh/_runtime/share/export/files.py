@@ -42,7 +42,8 @@ class File:
         if 0 < remaining_ns <= TICK_NS and is_large_input:  # waiting is cheaper than sending it to each host
             time.sleep(remaining_ns / 1e9)
             remaining_ns = 0
-        is_settled = remaining_ns <= 0 and not self.flags & os.O_WRONLY and exports.track_mappings(self.fd, self.path)
+        is_settled = remaining_ns <= 0 and not self.flags & os.O_WRONLY
+        is_settled = is_settled and exports.track_mappings(self.fd, self.path, attributes.device)
         self.version = attributes.version if is_settled else b""
         return attributes, is_settled
 

@@ -150,6 +150,9 @@ class Tree:
             return next((reason for top, reason in self._withheld.items() if is_below(path, top)), "")
         try:
             is_ignored = self._rules[root].matches(os.fsdecode(path[1:]), is_directory=is_directory)
+            for link, target in self._rules[root].links.items():
+                if self._share.contains(target):
+                    raise ConfigError(f"{link} is a link to a file that tasks could change. Replace it with a copy")
         except (OSError, ConfigError) as error:
             problem = str(error).removeprefix("runtime_env: ")
             raise ExplainedError(errno.EIO, f"{shown(path)} cannot be shared: {problem}", fails_task=True) from None

@@ -49,6 +49,7 @@ class File:
     contents: object  # of the node when it was opened
     last_write: Future | None = None
     error: OSError | None = None  # of a write
+    unreported: OSError | None = None  # the same, until `fsync` or closing has raised it
     has_locked: bool = False
     lock_owners: set[int] = field(default_factory=set)
     position: int = 0  # the block that was read last
@@ -301,12 +302,19 @@ class Files:
         is_mapped = bool(flags & fuse.FROM_MAPPING)
         if file.error is not None and handle in file.worker.failed and not is_mapped:
             raise file.error
-        step = max(1, size) if file.is_direct else BLOCK_BYTES
-        for start in range(0, size, step):
-            if self._blocked_writers or not self._window.is_open:
-                self._blocked_writers.append(Future())
-                await self._blocked_writers[-1]
-            self._send(file, offset + start, data[start : start + step], is_mapped=is_mapped)
+        step, sent = max(1, size) if file.is_direct else BLOCK_BYTES, Future()
+        for mapper in self._mappers(node) if is_mapped else ():
+            mapper.worker.add_write_back(sent)
+        try:
+            for start in range(0, size, step):
+                if self._blocked_writers or not self._window.is_open:
+                    self._blocked_writers.append(Future())
+                    await self._blocked_writers[-1]
+                if handle not in self._files:  # its process was killed in the meantime
+                    raise protocol.error_of(errno.EINTR)
+                self._send(file, offset + start, data[start : start + step], is_mapped=is_mapped)
+        finally:
+            sent.resolve()
         if file.is_direct and not all(self._files[other].is_direct for other in node.handles):
             await self._kernel.drop_pages(node.number)  # or a reader would find zeros in the last page
         return struct.pack("=I4x", size)
@@ -359,8 +367,9 @@ class Files:
                 _fail([file], error)
             if file.last_write is last_write:
                 file.last_write = None
-        if file.error is not None:
-            raise file.error
+        unreported, file.unreported = file.unreported, None
+        if unreported is not None:
+            raise unreported
 
     # Locks.
 
@@ -426,7 +435,7 @@ def _portable(flags: int) -> int:
 def _fail(files: list[File], error: OSError) -> None:
     for file in files:
         cause = (file.node.creation and file.node.creation.error) or error
-        file.error = protocol.error_of(number := cause.errno or errno.EIO)
+        file.error = file.unreported = protocol.error_of(number := cause.errno or errno.EIO)
         file.worker.failed.add(file.handle)
         note = f"A write to the shared file {protocol.shown(file.node.path())} has failed: {cause.strerror}"
         file.worker.note(ExplainedError(number, note, fails_task=True))

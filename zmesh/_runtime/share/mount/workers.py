@@ -27,6 +27,7 @@ class Worker:
     last_request: Future | None = None  # the last one that nobody has waited for
     mappable: dict[int, Node] = field(default_factory=dict)  # its files that may be mapped for writing, by handle
     locked_reads: set[Future] = field(default_factory=set)  # those of files that it has locked
+    write_backs: list[Future] = field(default_factory=list)  # each is done once some mapped pages have been sent
     errors: list[ExplainedError] = field(default_factory=list)
     failed: set[int] = field(default_factory=set)  # the handles that refuse writes until an error has failed the task
 
@@ -34,6 +35,10 @@ class Worker:
         """Keep an error for the end of the task."""
         others = [other for other in self.errors if other.note != error.note]
         self.errors = sorted([error, *others], key=lambda error: not error.fails_task)[:NOTES_MAX]
+
+    def add_write_back(self, sent: Future) -> None:
+        """Make the end of the task wait for some mapped pages."""
+        self.write_backs = [*(other for other in self.write_backs if not other.is_done), sent]
 
 
 class Workers:
@@ -73,10 +78,13 @@ class Workers:
         if reads := [*worker.locked_reads]:  # the kernel's read-ahead delays the release of a file, and so of its lock
             for read in reads:
                 await read
-            for _ in range(2):  # the event loop reads the device in between
-                await self._calls.sleep(_TURN_S)
+            await self._next_requests()
         for node in {*worker.mappable.values()}:
             await self._kernel.drop_pages(node.number)
+        while worker.write_backs:  # before Linux 6.16, neither that nor `munmap` waits for them
+            await worker.write_backs.pop()
+            if not worker.write_backs:
+                await self._next_requests()
         if worker.last_request is not None and not worker.last_request.is_done:
             self._calls.hurry()
             with contextlib.suppress(OSError):  # it has been noted
@@ -84,3 +92,7 @@ class Workers:
         errors, worker.errors, worker.failed = worker.errors, [], set()
         rows = [(error.errno, error.note[:NOTE_CHARS_MAX], error.fails_task) for error in errors]
         return bytes(msgpack.packb((bool(worker.mappable), rows))) if rows or worker.mappable else b""
+
+    async def _next_requests(self) -> None:
+        for _ in range(2):  # the event loop reads the device in between
+            await self._calls.sleep(_TURN_S)
