@@ -215,6 +215,11 @@ def test_the_error_in_an_omitted_directory_names_the_lines_that_create_it(cluste
     assert [project.run(code), project.run(code), (project.here / "models/new").exists()] == ["", "", True]
 
 
+def test_an_error_that_merely_has_the_name_of_an_omitted_directory_gets_no_advice(cluster):
+    project = Project(cluster, {".gitignore": "data/", "data/a": ""})
+    assert "ignore file" not in project.run(in_task("raise RuntimeError('no data in this batch')"), 1)
+
+
 def test_the_note_on_a_missing_file_is_printed_once(cluster):
     assert Project(cluster).run(in_task("open('absent')"), 1).count("The task ran on the host host-1") == 1
 

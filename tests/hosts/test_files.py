@@ -317,6 +317,12 @@ def test_what_the_program_removes_with_a_command_does_not_come_back(cluster, com
         ("subprocess.run(['sh', 'append.sh', text])", "files.conflict"),
         ("import h5py; h5py.File('large', 'w')[text] = 1", ""),
         ("import h5py; h5py.File('large', 'a')[text] = 1", "files.conflict"),
+        (
+            "import h5py\n    try: file = h5py.File('large', 'r+')\n    except OSError: file = h5py.File('large', 'w')"
+            "\n    file[text] = 1; file.close()",
+            "files.conflict",
+        ),
+        ("open('large', 'x').close(); print(text, file=open('large', 'a'))", "files.conflict"),
         ("import h5py; h5py.File(h5py.h5f.create(b'large'))[text] = 1", "files.conflict"),
         ("subprocess.run(['tee', '-a', 'large'], input=text.encode(), stdout=subprocess.DEVNULL)", "files.replaced"),
     ],

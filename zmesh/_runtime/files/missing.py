@@ -88,9 +88,8 @@ def _add_indirect_note(error: BaseException, place: Place) -> None:
             name = os.path.relpath(path, place.copy)
             reason = f"Its worker had looked for {name}. {_explain(FileNotFoundError(0, '', path), place, [])}"
         if not reason and isinstance(error, OSError | RuntimeError):  # compiled code names the path only in its message
-            reason = next(
-                filter(None, (_how_to_create(word, place) for word in re.findall(r"[\w./-]+", str(error)[:4096]))), ""
-            )
+            paths = re.findall(r"""[\w.-]*/[\w./-]*|(?:(?<=['"])|(?<=directory ))[\w.-]+""", str(error)[:4096])
+            reason = next(filter(None, (_how_to_create(path, place) for path in paths)), "")
         if reason and not any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ())):
             error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")
 

@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable, Iterator
 from types import CodeType, FrameType
 
+from zmesh._base import observed_calls
 from zmesh._base.user_modules import is_user_frame, package_of
 
 _ITEMS_MAX = 100  # how much of a list, tuple or dict among the arguments is searched
@@ -23,6 +24,8 @@ def library_frames(frame: FrameType | None) -> list[FrameType] | None:
     if frame is not None and frame.f_code is _last_user_code:
         return []
     frames: list[FrameType] = []
+    while frame is not None and frame.f_globals is vars(observed_calls):  # one wrapper may call another
+        frame = frame.f_back
     while frame is not None and (module := package_of(frame)) not in ("zmesh", "zmesh_cli"):
         if module in own_modules or is_user_frame(frame):
             _last_user_code = frame.f_code

@@ -1,4 +1,4 @@
-"""Sees the mode in which h5py writes a file. It opens files in compiled code, and "a" creates one just as "w" does."""
+"""Sees the mode in which h5py opens a file. It opens files in compiled code, and "a" creates one just as "w" does."""
 
 import sys
 from importlib.machinery import ModuleSpec, SourceFileLoader
@@ -8,7 +8,7 @@ from typing import Any
 from zmesh._base.observed_calls import Observer, notify, observe
 
 
-def observe_writes(observer: Observer) -> None:
+def observe_modes(observer: Observer) -> None:
     """Call an observer with the frame, the path and the mode, also if h5py is imported later."""
     finder = _Finder(observer)
     if "h5py" in sys.modules:
@@ -40,5 +40,5 @@ class _Finder:
         observe(h5py.File, "__init__", self._opening)
 
     def _opening(self, frame: FrameType, file: object, name: Any, mode: str = "r", *_: Any, **__: Any) -> None:
-        if mode in ("w", "a"):
+        if mode in ("r", "r+", "w", "a"):
             self._observer(frame, name, mode)

@@ -82,7 +82,7 @@ class TaskAccesses(Lookups):
     def _wrap(self) -> None:
         """Also wrap the functions that create, rename and delete."""
         super()._wrap()
-        hdf5.observe_writes(self._opening)
+        hdf5.observe_modes(self._opening)
         observe(
             os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self.opened(frame, path, "w")
         )
@@ -131,6 +131,8 @@ class TaskAccesses(Lookups):
         path, copy = self.locate(file)
         if copy and "a" in mode and (CopyEvent.WROTE, path) not in self._used:
             self._use(CopyEvent.APPENDED, copy, path)
+        if copy and "x" in mode:  # this tests whether it exists
+            self._use(CopyEvent.READ, copy, path)
         if mode.strip("rbt"):
             self._written(frame, path, copy)
         if copy and "r" in mode and (CopyEvent.READ, path) not in self._used:
