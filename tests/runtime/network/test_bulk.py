@@ -208,6 +208,7 @@ def test_a_small_object_that_cannot_be_written_is_an_error(sides: list[Side]) ->
     b.bulk.fetch(OBJECT, 1, 4, a.me, extent_of(os.open(os.devnull, os.O_RDONLY)), 7)
     run_until([a, b], lambda: b.finished)
     assert "this host has no memory for it" in b.finished[0].error
+    assert b.full == [True]  # otherwise the object would count as lost, and its task would run again
 
 
 @pytest.mark.parametrize("nbytes", [1000, 2 * CHUNK_BYTES])

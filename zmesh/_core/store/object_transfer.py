@@ -412,10 +412,11 @@ class Receiver:
         requested_s, arrived_s = self._last_chunk.get(transfer.source, (0.0, -inf))
         return now - arrived_s > CHUNK_TIMEOUT_S or requested_s > min(transfer.asked.values())
 
-    def stop(self, oid: ObjectID, now: float, why: str = "it is no longer needed") -> None:
-        """Abort the transfer of an object that is no longer needed or cannot be stored."""
+    def stop(self, oid: ObjectID, now: float, why: str = "it is no longer needed", *, full: bool = False) -> None:
+        """Abort the transfer of an object that is no longer needed, or with `full`, that cannot be stored."""
         transfer = self.transfers.get(oid)
         if transfer is not None:
+            transfer.full = transfer.full or full
             self._finish(transfer, why, now)
 
     def _finish(self, transfer: Transfer, error: str, now: float) -> None:

@@ -1,6 +1,6 @@
 """Transfers object data between hosts. It uses its own thread and sockets, so that control messages are not delayed.
 
-bulk_server.py sends slices of a mapped segment with copy=False, and bulk_receiver.py receives directly into a mapped
+bulk_server.py sends slices of a mapped segment with copy=False, and bulk_receiver.py writes them into a local
 segment. This module runs both in the *bulk thread*, which exchanges calls with the node's event loop thread through two
 queues. _core/store/object_transfer.py decides which chunk to request from which node. _core/store/copies.py decides
 what happens to an object after it has arrived.

@@ -319,7 +319,7 @@ class BulkReceiver:
         try:
             mapped.store(offset, buffer)
         except OSError as error:
-            self._receiver.stop(oid, monotonic(), _no_memory(error))
+            self._receiver.stop(oid, monotonic(), _no_memory(error), full=True)
             return
         self.received_bytes += length
         mapped.received[offset] = True
