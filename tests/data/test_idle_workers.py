@@ -1,6 +1,7 @@
 """Idle workers take over the calls of a slow function."""
 
 import os
+import random
 import threading
 import time
 
@@ -210,13 +211,39 @@ def rare_events():
     return lambda number: len(events) if number not in (60, 110, 140) else events.append(number) or -len(events)
 
 
+def clustered_events():
+    events = []
+    return lambda number: len(events) if not 60 <= number < 90 else events.append(number) or -len(events)
+
+
+def growing_holder():
+    state = {"seen": set()}
+    return lambda number: state["seen"].add(str(number % 100) * 70_000) or len(state["seen"])
+
+
 def large_histogram():
     counts = np.zeros(100_000)
     return lambda number: np.add.at(counts, number % 7, 1) or counts[number % 7]
 
 
-@pytest.mark.parametrize("create", [first_of_its_kind, random_draws, rare_events, large_histogram])
+@pytest.mark.parametrize(
+    "create", [first_of_its_kind, random_draws, rare_events, clustered_events, growing_holder, large_histogram]
+)
 def test_a_function_with_state_has_its_serial_result(table, create):
     function = create()
     rows = table.map(lambda row: time.sleep(0.03) or {"value": function(row["id"])}).take_all()
     assert [row["value"] for row in rows] == [*map(create(), range(150))]
+
+
+def test_late_changes_that_cannot_be_undone_give_the_serial_result_or_an_error(table):
+    def draw(row, generator=random.Random(0)):  # noqa: B008
+        time.sleep(0.03)
+        return {"value": generator.random() if row["id"] >= 60 else 0.0}
+
+    generator = random.Random(0)
+    expected = [generator.random() if number >= 60 else 0.0 for number in range(150)]
+    try:
+        outcome = [row["value"] for row in table.map(draw).take_all()]
+    except zmesh.exceptions.ConfigError as error:
+        outcome = str(error)
+    assert outcome == expected or "Pass concurrency=1" in outcome

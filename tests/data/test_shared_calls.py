@@ -192,14 +192,14 @@ def test_an_error_that_only_another_host_has_skips_no_row(monkeypatch):
         monkeypatch.setenv("BROKEN", "1" * is_helper)
         report = run(chunk, *args, is_helper=is_helper)
         monkeypatch.setenv("BROKEN", "")
-        return report._replace(failure=report.failure and ("another node", report.failure[1]))
+        return report._replace(failure=report.failure and "another node")
 
     def load(row):
-        if os.getenv("BROKEN"):
+        if os.getenv("BROKEN") or row["id"] % 10 == 5:
             raise FileNotFoundError
         return row
 
     monkeypatch.setattr(shared_calls.Chunk, "run", run_on_a_broken_host)
     with always_helped(random.Random(0), calls):
-        assert data.range(100).map(load, on_error="skip").count() == 100
+        assert data.range(100).map(load, on_error="skip").count() == 90
     assert calls

@@ -3,6 +3,7 @@
 import functools
 import pickle
 import random
+import re
 import sys
 import threading
 import types
@@ -52,20 +53,45 @@ UNCHANGED = [
 ]
 
 
-@pytest.mark.parametrize("source", CHANGING + UNCHANGED)
-def test_a_change_of_the_variables_is_detected(source, monkeypatch, tmp_path):
+@pytest.fixture
+def namespace(source, monkeypatch, tmp_path):
     helpers = types.ModuleType("own_helpers")
     helpers.__file__ = str(tmp_path / "own_helpers.py")
     exec("count = 0\ndef add():\n global count\n count += 1", vars(helpers))
     monkeypatch.setitem(sys.modules, helpers.__name__, helpers)
     modules = {module.__name__: module for module in (functools, random, threading)}
     exec(source, namespace := {"__name__": "__main__", "np": np, "helpers": helpers, **modules})
+    return namespace
+
+
+@pytest.mark.parametrize("source", CHANGING + UNCHANGED)
+def test_a_change_of_the_variables_is_detected(source, namespace):
     state = FunctionState(namespace["f"])
     state.extend()
     assert not state.has_changed()
     for _ in range(2):
         namespace["f"]()
         assert state.has_changed() == (source in CHANGING)
+
+
+@pytest.mark.parametrize("source", CHANGING)
+def test_a_change_is_undone_unless_it_is_in_a_class_or_a_large_or_compiled_object(source, namespace):
+    state = FunctionState(namespace["f"])
+    state.extend()
+    undo = state.prepare_undo()
+    namespace["f"]()
+    is_lasting = re.search(r"cls\.n|andom|(counts|bins|locks) =|set\(range", source)
+    assert undo() == (not is_lasting) == (not state.has_changed())
+
+
+@pytest.mark.parametrize("source", ["held = {'seen': set()}\ndef f(): held['seen'].add(random.randbytes(70_000))"])
+def test_a_variable_that_the_first_call_makes_large_is_still_watched(source, namespace):
+    state = FunctionState(namespace["f"])
+    namespace["f"]()
+    assert not state.has_changed()
+    assert state.extend()
+    namespace["f"]()
+    assert state.has_changed()
 
 
 @pytest.mark.parametrize(

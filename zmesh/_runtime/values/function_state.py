@@ -18,11 +18,12 @@ from typing import Any
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.snapshots import Record, RecordingPickler, record_of
+from zmesh._runtime.values.undoing import SavedContents
 
 SMALL_BYTES, LARGE_BYTES = 64 << 10, 32 << 20
 ITEMS_MAX = 32  # a large collection of up to this many items, such as a dict of models, is compared item by item
 
-Getter = Callable[[], Any]
+Getter = functools.partial[Any]  # of a mapping's `get`, or of a function whose first argument holds the variable
 
 
 class FunctionState:
@@ -59,9 +60,9 @@ class FunctionState:
         return [get for name in imported for get in _module_variables(sys.modules[name], self._imports.pop(name))]
 
     def extend(self) -> bool:
-        """Also watch the modules that calls have imported, and large collections. Return whether any are new."""
+        """Also watch what calls have imported or made large, and large collections. Return whether any are new."""
         count = len(self._variables) + len(self._large)
-        self._watch([])
+        self._watch([get for variable in self._variables for get in variable.new_parts()])
         while self._collections:
             value, began_s = self._collections.pop(), thread_time()
             if record := record_of(value, LARGE_BYTES, _LargePickler):
@@ -76,6 +77,18 @@ class FunctionState:
                 return True
         return any(variable.has_changed() for variable in self._variables)
 
+    def prepare_undo(self) -> Callable[[], bool]:
+        """Return a function that undoes later changes of small variables, and returns whether that has undone all."""
+        had_changed = self.has_changed(quickly=True)
+        small = (variable.value for variable in self._variables if variable.record is not None)
+        saved = SavedContents({id(one.holder): one.holder for one in self._variables}.values(), small)
+
+        def undo() -> bool:
+            saved.restore()
+            return had_changed or not self.has_changed()
+
+        return undo
+
 
 class _Variable:
     def __init__(self, get: Getter) -> None:
@@ -83,6 +96,17 @@ class _Variable:
         self.value = get()
         self.record = record_of(self.value, SMALL_BYTES, _Pickler)
         self._length = _length_of(self.value)
+        self._has_grown = False
+
+    @property
+    def holder(self) -> Any:
+        return self._get.func.__self__ if isinstance(self._get.func, types.BuiltinMethodType) else self._get.args[0]
+
+    def new_parts(self) -> Iterator[Getter]:
+        """Yield the parts of a value that has become too large to compare as a whole, once."""
+        if self._has_grown:
+            self._has_grown = False
+            yield from _variables_of(self.value)
 
     def has_changed(self) -> bool:
         value = self._get()
@@ -92,7 +116,7 @@ class _Variable:
             return record.parts != self.record.parts
         if hasattr(type(value), "__array__") or _length_of(value) > ITEMS_MAX:
             return True
-        self.value, self.record, self._length = value, None, _length_of(value)
+        self.value, self.record, self._length, self._has_grown = value, None, _length_of(value), True
         return False
 
 

@@ -5,7 +5,8 @@ output does not depend on who has helped. It offers chunks of its next calls as 
 each back unless a worker has it. It therefore never waits for a worker to become free.
 
 Calls move only while they leave the function's variables unchanged. From the first chunk that changes them, the task
-makes all calls itself, including later ones that were already made.
+makes all calls itself, including later ones that were already made. If it has made that chunk ahead of its turn, it
+first undoes the change.
 """
 
 import bisect
@@ -30,7 +31,7 @@ from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.execution.read_ahead import BARRIER, Window
 from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
-from zmesh.exceptions import ActorError, GetTimeoutError, SerializationError
+from zmesh.exceptions import ActorError, ConfigError, GetTimeoutError, SerializationError
 
 SAMPLE_S = 0.05  # the calls of this much time give an estimate; a chunk is meant to take as long
 OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls are offered again
@@ -118,7 +119,7 @@ class Chunk(NamedTuple):
         seconds, failure = perf_counter() - began_s, None
         if (error := outcomes[-1].error) is not None and is_helper:
             outcomes[-1] = outcomes[-1]._replace(error=internal.pack_error(error, step.name, os.getpid()))
-            failure = internal.node_info().id, type(error).__name__
+            failure = internal.node_info().id
             if len(outcomes) == 1:
                 report_caught(error)
         nbytes = sum(_size_of_value(value) for outcome in outcomes for value in outcome.values)
@@ -132,7 +133,7 @@ class Report(NamedTuple):
     seconds: float
     nbytes: int  # roughly, of their values
     warnings: list[tuple[str, str]]
-    failure: tuple[str, str] | None  # (node, exception class), if the last call has failed in a helper
+    failure: str | None  # the node, if the last call has failed in a helper
     has_changed_state: bool
 
 
@@ -188,7 +189,6 @@ class Sharer:
         memory: StepMemory,
     ) -> None:
         self._memory = memory
-        self._genuine: set[tuple[str, str]] = set()  # the failures of helpers that have recurred here
         self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
         self._recent_s = self._recent_calls = 0.0
@@ -318,11 +318,11 @@ class Sharer:
                     continue
                 by_ref = {offer.ref: offer for offer in offers if offer.ref is not None}
                 if offers[0].ref is None and self._is_off:
-                    report = self._run_here(calls, done := offers[0])
+                    report = self._run_here(calls, offers, done := offers[0])
                 elif ready := self._wait([*by_ref], 0):
-                    report = self._receive(calls, done := by_ref[ready[0]])
+                    report = self._receive(calls, offers, done := by_ref[ready[0]])
                 elif own := self._take_back(offers):
-                    report = self._run_here(calls, done := own)
+                    report = self._run_here(calls, offers, done := own)
                 elif offered < count and self._offers_max < OFFERS_MAX * self._workers():
                     self._offers_max *= 2
                     continue
@@ -392,28 +392,33 @@ class Sharer:
             offer.ref, _ = self._helpers().submit(chunk._replace(inputs=inputs), self._task)
             self._progressed_s = perf_counter()
 
-    def _run_here(self, calls: _Calls, offer: _Offer) -> Report:
-        report = self._chunk(calls, offer).run(self._steps, self._memory, is_helper=False)
-        offer.is_final = report.has_changed_state
+    def _run_here(self, calls: _Calls, offers: deque[_Offer], offer: _Offer, part: _Offer | None = None) -> Report:
+        """Make the calls of an offer, or of a part of it."""
+        if any(other.is_final and other.start > offer.start for other in offers):
+            raise ConfigError(
+                f"{self._steps[self._index].name} has changed its variables in a call that ran before earlier ones, "
+                "and that cannot be undone. Pass concurrency=1 to make its calls in order"
+            )
+        undo = None if offer is offers[0] else self._memory.state.prepare_undo()
+        report = self._chunk(calls, part or offer).run(self._steps, self._memory, is_helper=False)
+        offer.is_final = report.has_changed_state and not (undo and undo())
         return report
 
-    def _receive(self, calls: _Calls, offer: _Offer) -> Report:
+    def _receive(self, calls: _Calls, offers: deque[_Offer], offer: _Offer) -> Report:
         try:
             report = _fetch(offer.ref)
         except ActorError:
-            return self._run_here(calls, offer)
+            return self._run_here(calls, offers, offer)
         except SerializationError:  # the function returns something that can be converted, but not pickled
             self._is_off = True
-            return self._run_here(calls, offer)
-        if report.has_changed_state:
+            return self._run_here(calls, offers, offer)
+        if report.has_changed_state or report.failure in (None, internal.node_info().id):
             return report
-        # Another host may lack a file or package. Its errors are repeated here, until one has proved genuine.
-        if report.failure and report.failure[0] != internal.node_info().id and report.failure not in self._genuine:
-            index = offer.start + len(report.outcomes) - 1
-            repeated = self._run_here(calls, _Offer(index, index + 1))
-            self._genuine |= set() if repeated.outcomes[0].error is None else {report.failure}
-            report.outcomes[-1:], report.warnings[:] = repeated.outcomes, report.warnings + repeated.warnings
-        return report
+        # Another host may lack a file or package, so a call that has failed there is repeated here.
+        index = offer.start + len(report.outcomes) - 1
+        repeated = self._run_here(calls, offers, offer, _Offer(index, index + 1))
+        report.outcomes[-1:], report.warnings[:] = repeated.outcomes, report.warnings + repeated.warnings
+        return report._replace(has_changed_state=repeated.has_changed_state)
 
     def _record(self, offer: _Offer, report: Report) -> None:
         offer.ref, offer.outcomes, self._progressed_s = None, report.outcomes, perf_counter()

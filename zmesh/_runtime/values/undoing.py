@@ -1,0 +1,60 @@
+"""Saves the contents of containers, so that changes to them can be undone in place."""
+
+import contextlib
+import operator
+import types
+from collections import deque
+from collections.abc import Iterable
+from typing import Any
+
+from zmesh._runtime.values.snapshots import is_constant
+
+
+class SavedContents:
+    """Shallow copies of dicts, lists, sets, deques and closure cells. Other changes cannot be undone.
+
+    Args:
+        containers: These are saved alone.
+        values: These are saved with all that they contain, including the attributes of instances.
+    """
+
+    def __init__(self, containers: Iterable[Any], values: Iterable[Any]) -> None:
+        self._saved: dict[int, tuple[Any, list[Any]]] = {}  # by id
+        pending = [*values]
+        while pending:
+            if not is_constant(value := pending.pop()) and id(value) not in self._saved:
+                self._saved[id(value)] = value, (contents := _contents_of(value))
+                pending += contents
+                pending += [vars(value)] if type(value).__dictoffset__ else []
+        self._saved |= {id(container): (container, _contents_of(container)) for container in containers}
+
+    def restore(self) -> None:
+        """Give each container the contents that it had."""
+        for container, contents in self._saved.values():
+            current = _contents_of(container)
+            if len(current) != len(contents) or any(map(operator.is_not, current, contents)):
+                _replace_contents(container, contents)
+
+
+def _contents_of(value: Any) -> list[Any]:
+    if isinstance(value, dict):
+        return [*value, *value.values()]
+    if isinstance(value, types.CellType):
+        with contextlib.suppress(ValueError):  # not assigned yet
+            return [value.cell_contents]
+    return [*value] if isinstance(value, list | tuple | set | deque) else []
+
+
+def _replace_contents(container: Any, contents: list[Any]) -> None:
+    if isinstance(container, dict):  # it may be a module's, so it is never emptied
+        items = dict(zip(contents, contents[len(contents) // 2 :], strict=False))
+        for key in container.keys() - items.keys():
+            del container[key]
+        for key, value in items.items():
+            container[key] = value
+    elif isinstance(container, types.CellType):
+        for value in contents:
+            container.cell_contents = value
+    else:
+        container.clear()
+        (container.update if isinstance(container, set) else container.extend)(contents)
