@@ -347,6 +347,25 @@ zmesh.get(on(1, task).remote('RUN'))
         assert other in pathlib.Path(err.partition("kept as ")[2].partition(". ")[0]).read_bytes()
 
 
+@pytest.mark.expects_warnings("files.conflict")
+@pytest.mark.parametrize("read", ["pandas.read_parquet", "parquet.ParquetFile", "(lambda path: None)"])
+def test_a_large_table_that_a_task_has_tried_to_read_is_not_replaced(cluster, read):
+    pytest.importorskip("pandas")
+    code = f"""
+def task():
+    import contextlib, pandas
+    from pyarrow import parquet
+    with contextlib.suppress(FileNotFoundError):
+        {read}("all.parquet")
+    pandas.DataFrame({{"data": [os.urandom(17 << 20)]}}).to_parquet("all.parquet")
+zmesh.get(on(1, task).remote())
+"""
+    project = Project(cluster)
+    assert project.run(code) == ""
+    err = project.run(code)
+    assert err == "" if "lambda" in read else "[zmesh.files.conflict]" in err
+
+
 @pytest.mark.expects_warnings("files.read_too_early")
 @pytest.mark.parametrize("lister", ["names()", "zmesh.get(on(2, names).remote())"])
 @pytest.mark.parametrize("suffix", [".in", ".out"])

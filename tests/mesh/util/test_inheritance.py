@@ -128,6 +128,11 @@ with Pool(1) as pool: print(pool.apply(task))
     assert run("zmesh", script, **modules) == run("fork", script, **modules)
 
 
+def test_a_constant_is_sent_if_the_program_assigns_it(run):
+    script = "import config\nconfig.START = config.START\nprint(Pool(1).apply(config.start) == config.START)"
+    assert run("zmesh", script, config="import time\nSTART = time.time()\ndef start(): return START") == ("True\n", "")
+
+
 def test_computed_values_are_inherited_however_the_program_changes_them(run):
     script = """
 import derived, passed as other, reflected

@@ -28,7 +28,7 @@ from zmesh._runtime.files import copies, missing
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.copies import TICK_NS
 from zmesh._runtime.files.sending.originals import with_ancestors
-from zmesh._runtime.files.watching import callers, hdf5, listings, shell_variables
+from zmesh._runtime.files.watching import callers, libraries, listings, shell_variables
 from zmesh._runtime.files.watching.commands import Command
 from zmesh._runtime.files.watching.copy_watcher import CopyWatcher, written_file
 from zmesh._runtime.files.watching.lookups import Lookups, is_named
@@ -82,7 +82,7 @@ class TaskAccesses(Lookups):
     def _wrap(self) -> None:
         """Also wrap the functions that create, rename and delete."""
         super()._wrap()
-        hdf5.observe_modes(self._opening)
+        libraries.observe_opening(self._opening)
         observe(
             os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self.opened(frame, path, "w")
         )
