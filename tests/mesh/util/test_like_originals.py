@@ -139,6 +139,12 @@ def test_an_executor_takes_the_arguments_of_the_original():
         assert executor.submit(abs, -1).result() == 1
 
 
+def test_a_progress_bar_can_count_the_items_left():
+    with Pool(1) as pool:
+        result = pool.map_async(time.sleep, [60] * 40)
+        assert result._number_left * result._chunksize == 40
+
+
 def test_the_error_of_a_timeout_can_be_imported_with_the_pool():
     with Pool(1) as pool, pytest.raises(TimeoutError):
         pool.apply_async(time.sleep, (60,)).get(0.01)
