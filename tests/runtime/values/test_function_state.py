@@ -47,6 +47,7 @@ UNCHANGED = [
     "class Net:\n def __init__(self): self.w, self.n = np.ones(100_000), 3\n"
     "models = {}\ndef f(): models.setdefault('a', Net())",
     "load = functools.cache(lambda: [1])\ndef f(): return load()",
+    *(f"g = functools.lru_cache({size})(lambda x: [x])\ndef f(): g(random.random())" for size in (None, 1, 9)),
     "def f(): return helpers.count",
     "table = np.zeros(5_000_000)\ndef f(): return table[3]",
     "a = [threading.Lock()]\na.append(a)\ndef f(): return a, f",
@@ -72,6 +73,7 @@ def test_a_change_of_the_variables_is_detected(source, namespace):
     for _ in range(2):
         namespace["f"]()
         assert state.has_changed() == (source in CHANGING)
+        state.extend()
 
 
 @pytest.mark.parametrize("source", CHANGING)
@@ -84,8 +86,16 @@ def test_a_change_is_undone_unless_it_is_in_a_class_or_a_large_or_compiled_objec
     assert undo() == (not is_lasting) == (not state.has_changed())
 
 
-@pytest.mark.parametrize("source", ["held = {'seen': set()}\ndef f(): held['seen'].add(random.randbytes(70_000))"])
-def test_a_variable_that_the_first_call_makes_large_is_still_watched(source, namespace):
+@pytest.mark.parametrize(
+    "source",
+    [
+        "held = {'seen': set()}\ndef f(): held['seen'].add(random.randbytes(70_000))",
+        "held = {}\ndef f(): held.setdefault('lock', threading.Lock()); held['n'] = held.get('n', 0) + 1",
+        "@functools.cache\ndef rng(): return random.Random(0)\ndef f(): rng().random()",
+        "@functools.lru_cache\ndef seen(name): return {}\ndef f(): seen('a')[random.random()] = 1",
+    ],
+)
+def test_what_the_first_call_creates_is_watched(source, namespace):
     state = FunctionState(namespace["f"])
     namespace["f"]()
     assert not state.has_changed()

@@ -4,10 +4,12 @@ The variables are the closure, globals, defaults and attributes of the function,
 classes and modules that it refers to. Small values are compared by their pickles, and so are larger arrays and
 collections. Of any other value, only the length and the program's own parts are compared, because models and tokenizers
 fill caches. A variable may come to hold a large or unpicklable object that is no array or collection: a model or a
-connection that is created on first use is not state.
+connection that is created on first use is not state. Nor is a new entry of a `functools.cache`, but its first ones are
+variables.
 """
 
 import functools
+import gc
 import sys
 import types
 from collections import deque
@@ -23,6 +25,8 @@ from zmesh._runtime.values.undoing import SavedContents
 SMALL_BYTES, LARGE_BYTES = 64 << 10, 32 << 20
 ITEMS_MAX = 32  # a large collection of up to this many items, such as a dict of models, is compared item by item
 
+_CACHE = type(functools.cache(len))
+
 Getter = functools.partial[Any]  # of a mapping's `get`, or of a function whose first argument holds the variable
 
 
@@ -35,6 +39,7 @@ class FunctionState:
         self.check_s = 0.0  # how long it takes to compare those
         self._visited: dict[int, Any] = {}
         self._collections: list[Any] = []  # not yet watched
+        self._caches: list[Any] = []  # the program's cached functions that have no entry yet
         self._imports: dict[str, set[str]] = {}  # {a module that a function may import: the names that it may use}
         self._watch([*_items(values)])
 
@@ -49,6 +54,8 @@ class FunctionState:
                         self._collections.append(holder)
                     elif isinstance(holder, types.FunctionType) and is_user_module(holder.__module__):
                         self._note_imports(holder)
+                    elif type(holder) is _CACHE and is_user_module(holder.__module__):
+                        self._caches.append(holder)
 
     def _note_imports(self, function: types.FunctionType) -> None:
         names, package = _names_in(function.__code__), function.__globals__.get("__package__")
@@ -59,10 +66,17 @@ class FunctionState:
         imported = [name for name in self._imports if name in sys.modules]
         return [get for name in imported for get in _module_variables(sys.modules[name], self._imports.pop(name))]
 
+    def watch_new_values(self) -> None:
+        """Also watch what calls have imported, cached or made large."""
+        filled = [cache for cache in self._caches if cache.cache_info().currsize]
+        self._caches = [cache for cache in self._caches if cache not in filled]
+        pending = [get for cache in filled for get in _items(_entries_of(cache)[:ITEMS_MAX])]
+        self._watch([*pending, *(get for variable in self._variables for get in variable.new_parts())])
+
     def extend(self) -> bool:
-        """Also watch what calls have imported or made large, and large collections. Return whether any are new."""
+        """Like `watch_new_values`, and also watch large collections. Return whether any are new."""
         count = len(self._variables) + len(self._large)
-        self._watch([get for variable in self._variables for get in variable.new_parts()])
+        self.watch_new_values()
         while self._collections:
             value, began_s = self._collections.pop(), thread_time()
             if record := record_of(value, LARGE_BYTES, _LargePickler):
@@ -139,6 +153,18 @@ def _is_collection(value: Any) -> bool:
     if type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
         return bool(value.flags.writeable)
     return isinstance(value, dict | list | set | deque | bytearray) and len(value) > ITEMS_MAX
+
+
+def _entries_of(cache: Any) -> list[Any]:
+    """Return the results in a `functools.lru_cache`, perhaps among other objects. It has no public way to them."""
+    parts = [part for part in gc.get_referents(cache) if part is not vars(cache) and not callable(part)]
+    if cache.cache_info().maxsize is None:
+        return [result for part in parts if type(part) is dict for result in part.values()]
+    return [part for part in parts if not (type(part) is dict and any(map(_is_link, part.values())))]
+
+
+def _is_link(value: Any) -> bool:
+    return type(value).__name__ == "_lru_list_elem"
 
 
 def _length_of(value: Any) -> int:

@@ -279,6 +279,8 @@ class Sharer:
                 self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
             elif self._memory.first_call_s is None:
                 self._memory.first_call_s = now - self._began_s
+                if not self._memory.state.has_changed(quickly=True):
+                    self._memory.state.watch_new_values()
             self._begin_sample()
 
     def _estimate(self, seconds: float, calls: int) -> None:
