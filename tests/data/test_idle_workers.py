@@ -41,6 +41,8 @@ def table(tmp_path):
         lambda table: table.map(slowly),
         lambda table: table.sort("id").map_batches(slowly, batch_size=1),
         lambda table: table.groupby("id").map_groups(slowly),
+        lambda table: table.limit(150).filter(lambda row: True).map(slowly),
+        lambda table: table.join(table, "inner", num_partitions=1, on=("id",)).map(slowly),
         lambda table: table.map_batches(dict, batch_size=1).map_batches(slowly, batch_size=1),
         lambda table: table.flat_map(lambda row: (yield slowly(row))),
     ],

@@ -275,6 +275,19 @@ def test_an_object_crosses_a_remote_clients_link_once(shared_mesh, link, nbytes)
     assert nbytes <= link() - before < 2 * nbytes
 
 
+@pytest.mark.parametrize("holder", ["function", "directory"])
+def test_a_function_or_directory_crosses_a_remote_clients_link_once(shared_mesh, link, holder):
+    data, nbytes = os.urandom(2_000_000), 2_000_000
+    if holder == "directory":
+        pathlib.Path("data").write_bytes(data)
+        length = zmesh.remote(runtime_env={"working_dir": "."})(lambda: os.path.getsize("data"))
+    else:
+        length = zmesh.remote(lambda: len(data))
+    places, before = [NodeAffinitySchedulingStrategy(node.id, False) for node in shared_mesh.all], link()
+    assert zmesh.get([length.options(scheduling_strategy=place).remote() for place in places]) == [nbytes] * 3
+    assert link() - before < 2 * nbytes
+
+
 def test_a_loop_of_get_fetches_the_next_results_in_advance(link):
     refs = list(map(zmesh.remote(lambda nbytes: os.urandom(nbytes)).remote, [100_000] * 30))
     zmesh.wait(refs, num_returns=len(refs), fetch_local=False)
