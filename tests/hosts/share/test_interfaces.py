@@ -103,6 +103,15 @@ def test_shell_jobs(lab):
     assert lab.check(0, script, lab.project()).split() == [*"ABCD", "4"]
 
 
+def test_commands_find_the_libraries_in_shared_directories(lab):
+    script = """
+        export LD_LIBRARY_PATH=/opt/own:$PWD/lib
+        zmesh map --share . printenv ::: LD_LIBRARY_PATH
+    """
+    project = lab.project()
+    assert lab.check(0, script, project) == f"{project}/lib\n"
+
+
 def test_shell_jobs_that_start_above_a_shared_directory_leave_no_files(lab):
     script = "mkdir -p above; zmesh map --share above --wd ~ 'echo {} >above/{}' ::: a b 2>&1; cat above/*"
     output = lab.check(0, script)

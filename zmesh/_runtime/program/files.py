@@ -142,7 +142,7 @@ class ProgramFiles:
         os.umask(context.get("umask", 0o077))
         state.take_over(context, elsewhere=self.elsewhere)
         if self.elsewhere:
-            shared.extend_command_path(context["environment"].get(b"PATH"))
+            shared.extend_search_paths(context["environment"])
         else:
             extensions.take_over(context.get("extensions", {}))
         first = [path for path in paths if path not in last]

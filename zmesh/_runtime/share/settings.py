@@ -28,6 +28,7 @@ class Share(NamedTuple):
     machine: str  # tells apart the files of different machines in a cache
     commands: Sequence[str] = ()  # the directories on the program's PATH
     platform: str = ""
+    libraries: Sequence[str] = ()  # those on its LD_LIBRARY_PATH
 
     def contains(self, path: str) -> bool:
         """Return whether a path is in a shared directory."""
@@ -115,6 +116,7 @@ def describe(given: object) -> Share | None:
         machine,
         [*filter(is_text, os.get_exec_path())],
         platform(),
+        [*filter(is_text, os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep))],
     )
 
 

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import os
 import sys
+from collections.abc import Mapping
 from importlib.machinery import FileFinder, ModuleSpec
 from math import inf
 from time import monotonic
@@ -106,16 +107,22 @@ class Shared:
         """Return the links with which a copy of one of the program's directories reaches the shared ones in it."""
         return {name: self.locate(real) for name, real in self.share.named_in(directory).items()} if self.share else {}
 
-    def extend_command_path(self, changed: bytes | None) -> None:
-        """Add the shared directories on the program's PATH to this worker's. `changed` is a PATH that it has set."""
+    def extend_search_paths(self, changed: Mapping[bytes, bytes | None]) -> None:
+        """Add the shared directories in which the program finds commands and their libraries to this worker's.
+
+        Args:
+            changed: The environment variables that the program has set.
+        """
         if (share := self.share) is None:
             return
-        paths = filter(share.contains, os.fsdecode(changed).split(os.pathsep) if changed else share.commands)
-        if added := [self.locate(path) for path in paths if not any(is_below(path, top) for top in share.installed)]:
-            own = os.get_exec_path()  # these come first if the program's binaries cannot run here
-            os.environ["PATH"] = os.pathsep.join(
-                dict.fromkeys(added + own if share.platform == platform() else own + added)
-            )
+        for name, at_start in ("PATH", share.commands), ("LD_LIBRARY_PATH", share.libraries):
+            value = changed.get(name.encode())
+            paths = filter(share.contains, os.fsdecode(value).split(os.pathsep) if value else at_start)
+            added = [self.locate(path) for path in paths if not any(is_below(path, top) for top in share.installed)]
+            if added:
+                own = os.get_exec_path() if name == "PATH" else os.environ.get(name, "").split(os.pathsep)
+                joined = added + own if share.platform == platform() else own + added  # or its binaries cannot run here
+                os.environ[name] = os.pathsep.join(dict.fromkeys(filter(None, joined)))
 
     def epoch(self) -> tuple[int, bytes]:
         """Return a value that changes with each task, and whenever this host adds a name to a shared directory."""
