@@ -12,6 +12,7 @@ Source: pitfalls and settings in docs/internals/network.md.
 """
 
 import contextlib
+import errno
 import select
 from collections.abc import Callable, Container
 
@@ -22,6 +23,7 @@ from typing import Any
 import zmq
 
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh.exceptions import NotRunningError
 
 # Use plain integers, because operations on zmq's enum flags are slow, and each round trip would need five such
 # operations.
@@ -132,12 +134,21 @@ class ClientSockets:
         """Bind the ROUTER socket from which workers fetch the tasks that this process submits.
 
         A worker calls this only when it first submits a task.
+
+        Raises:
+            NotRunningError: The node has removed its run directory.
         """
         if self._router is None:
             router = _tune(_Socket(self._context, _ROUTER))
             router.set(_HANDOVER, 1)
             router.set(_MANDATORY, 1)
-            router.bind(f"ipc://{self._path_of(self._me)}")
+            try:
+                router.bind(f"ipc://{self._path_of(self._me)}")
+            except BaseException as error:
+                router.close(0)  # otherwise `close` would wait for it forever
+                if isinstance(error, zmq.ZMQError) and error.errno == errno.ENOENT:
+                    raise NotRunningError("the node ended while this program connected to it: try again") from None
+                raise
             self._router = router
             self._router_fd = router.get(FD)
             self._by_fd[self._router_fd] = (b"", router)
