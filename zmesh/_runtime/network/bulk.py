@@ -5,7 +5,7 @@ segment. This module runs both in the *bulk thread*, which exchanges calls with 
 queues. _core/store/object_transfer.py decides which chunk to request from which node. _core/store/copies.py decides
 what happens to an object after it has arrived.
 
-Source: pyzmq's documentation of `copy=False` and `recv_into`.
+Source: pyzmq's documentation of `copy=False`.
 """
 
 import sys

@@ -28,18 +28,11 @@ class _TunnelledMessage:
     def __init__(self, frames: list[bytes]) -> None:
         self._frames = frames
 
-    def recv(self, flags: int) -> bytes:
-        del flags
+    def recv(self, flags: int, copy: bool = True) -> bytes:
+        del flags, copy
         if not self._frames:
             raise zmq.Again
         return self._frames.pop(0)
-
-    def recv_into(self, buffer: memoryview, flags: int) -> int:
-        """Copy the next frame into a buffer if their lengths are equal. Return the frame's length."""
-        frame = self.recv(flags)
-        if len(frame) == len(buffer):
-            buffer[:] = frame
-        return len(frame)
 
     def getsockopt(self, option: int) -> int:
         """Return whether more frames follow. RCVMORE is the only option that the receiver reads."""
@@ -303,27 +296,21 @@ class BulkReceiver:
             return
         if offset % mapped.chunk_bytes:
             return
-        length = wire_bytes = min(mapped.chunk_bytes, mapped.nbytes - offset)
-        buffer = mapped.view[:length]
-        if is_compressed:
-            compressed = socket.recv(DONTWAIT)
-            try:
-                data = lz4.block.decompress(compressed, uncompressed_size=length)
-            except lz4.block.LZ4BlockError:
-                return
-            if len(data) != length:
-                return
-            buffer[:], wire_bytes = data, len(compressed)
-        elif socket.recv_into(buffer, flags=DONTWAIT) != length:
+        length, frame = min(mapped.chunk_bytes, mapped.nbytes - offset), memoryview(socket.recv(DONTWAIT, copy=False))
+        try:
+            chunk = memoryview(lz4.block.decompress(frame, uncompressed_size=length)) if is_compressed else frame
+        except lz4.block.LZ4BlockError:
+            return
+        if len(chunk) != length:
             return
         try:
-            mapped.store(offset, buffer)
+            mapped.store(offset, chunk)
         except OSError as error:
             self._receiver.stop(oid, monotonic(), _no_memory(error), full=True)
             return
         self.received_bytes += length
         mapped.received[offset] = True
-        self._receiver.arrived(node, oid, offset, monotonic(), wire_bytes)
+        self._receiver.arrived(node, oid, offset, monotonic(), len(frame))
         if mapped.parked:
             self._bulk_server.serve_parked(oid, mapped)
         if oid not in self._receiver.transfers:

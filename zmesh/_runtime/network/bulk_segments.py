@@ -36,13 +36,13 @@ class Mapped:
     # Whether the object was produced on this host. If so, every node that fetches the object asks here first, so this
     # node can redirect requests to the nodes that already have a copy.
     original: bool = False
-    # The location of an object that is being received. `view` is then a buffer that all such objects share.
+    # The location of an object that is being received. `view` is then empty.
     extent: Extent | None = None
     chunk_bytes: int = CHUNK_BYTES  # the size of the chunks in `received`
     complete_bytes: int = 0  # up to here, all chunks have arrived
 
     def store(self, offset: int, chunk: memoryview) -> None:
-        """Copy a chunk from the receive buffer to its segment."""
+        """Write a chunk into its segment."""
         done = 0
         while self.extent is not None and done < len(chunk):
             done += os.pwrite(self.extent.fd, chunk[done:], self.extent.offset + offset + done)
@@ -74,7 +74,6 @@ class Segments:
         self.objects: dict[ObjectID, Mapped] = {}
         # Maps the ID of each segment that is being served to (read-only view, time of last use).
         self._sources: dict[int, tuple[memoryview, float]] = {}
-        self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a chunk until it is written to its segment
         self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
 
     @property
@@ -96,7 +95,7 @@ class Segments:
     def expect(self, oid: ObjectID, nbytes: int, chunk_bytes: int, extent: Extent, segment: int) -> None:
         """Prepare a segment of this node to receive an object. The node keeps it open until the transfer has ended."""
         self.objects[oid] = Mapped(
-            self._buffer, nbytes, {}, monotonic(), segment, extent=extent, chunk_bytes=chunk_bytes
+            memoryview(bytearray()), nbytes, {}, monotonic(), segment, extent=extent, chunk_bytes=chunk_bytes
         )
 
     # Serving.
