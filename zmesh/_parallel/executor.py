@@ -160,7 +160,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self, function: Captured, chunks: Iterable[tuple[Any, ...]]
     ) -> "list[futures.Future[list[Any]]]":
         """Submit chunks that may be divided further, for a function that `slices.sliced` has returned."""
-        function, _, _ = function.for_arguments((), _NO_KEYWORDS)
+        function, _, _ = function.for_arguments((), _NO_KEYWORDS)  # the plain capture, which maps can share
         previous, sizer = self._last_map
         self._last_map = _, sizer = function, sizer if function is previous else ChunkSizer()
         sizer.begin_map(self._max_workers)

@@ -1,7 +1,6 @@
 """The calls that differ between Linux and macOS when a machine shares its directories."""
 
 import contextlib
-import errno
 import fcntl
 import os
 import struct
@@ -46,13 +45,16 @@ def track_mappings(fd: int, path: bytes, device: int) -> bool:
     try:
         fcntl.fcntl(fd, set_lease, fcntl.F_RDLCK)
         fcntl.fcntl(fd, set_lease, fcntl.F_UNLCK)
-    except OSError:  # also if it belongs to another user, or its file system has no leases
+    except OSError as error:
+        # It may instead belong to another user, or its file system may have no leases.
+        if not isinstance(error, BlockingIOError) and not os.access(path, os.W_OK):
+            return True
         with contextlib.suppress(OSError):  # this waits for a write in progress, which has set the times already
             os.lseek(fd, 0, os.SEEK_DATA)
         try:
             os.fsync(fd)
-        except OSError as error:
-            return error.errno in (errno.EINVAL, errno.EROFS)  # as on squashfs, which cannot change
+        except OSError:
+            return False
     return True
 
 

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from zmesh._base import stamps, start
-from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE, is_text
 from zmesh._wire.constraints import shares_directories
 from zmesh.exceptions import ConfigError
@@ -122,9 +121,11 @@ def describe(given: object) -> Share | None:
 
 def _refuse_hidden(setting: str, paths: Iterable[str], tops: Sequence[str]) -> None:
     """A directory inside another shared one follows that one's ignore files."""
+    from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
+
+    rules = Exclusions(os.sep, rayignore=False, gitignore=False)
     for path, top in itertools.product(paths, tops):
         names = os.path.relpath(path, top).split(os.sep) if path != top and is_below(path, top) else []
-        rules = Exclusions(os.sep, rayignore=False, gitignore=False)
         for folder in itertools.islice(itertools.accumulate(names, os.path.join, initial=top), 1, None):
             if rules.matches(folder[1:], is_directory=True):
                 raise ConfigError(

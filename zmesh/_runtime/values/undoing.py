@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
+from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values.snapshots import is_constant
 
 
@@ -15,7 +16,8 @@ class SavedContents:
 
     Args:
         containers: These are saved alone.
-        values: These are saved with all that they contain, including the attributes of instances.
+        values: These are saved with all that they contain, including the attributes of instances of the program's
+            classes. The objects of a library may lead to state that other threads use.
     """
 
     def __init__(self, containers: Iterable[Any], values: Iterable[Any]) -> None:
@@ -25,7 +27,7 @@ class SavedContents:
             if not is_constant(value := pending.pop()) and id(value) not in self._saved:
                 self._saved[id(value)] = value, (contents := _contents_of(value))
                 pending += contents
-                pending += [vars(value)] if type(value).__dictoffset__ else []
+                pending += [vars(value)] if _is_users_instance(value) else []
         self._saved |= {id(container): (container, _contents_of(container)) for container in containers}
 
     def restore(self) -> None:
@@ -34,6 +36,11 @@ class SavedContents:
             current = _contents_of(container)
             if len(current) != len(contents) or any(map(operator.is_not, current, contents)):
                 _replace_contents(container, contents)
+
+
+def _is_users_instance(value: Any) -> bool:
+    cls = type(value)
+    return cls is types.SimpleNamespace or (bool(cls.__dictoffset__) and is_user_module(cls.__module__))
 
 
 def _contents_of(value: Any) -> list[Any]:
