@@ -3,6 +3,7 @@
 CHUNK_S = 0.02  # target duration of a chunk: overhead stays below 1 %, and the last chunks finish close together
 CHUNK_ITEMS_MAX = 10_000
 OVERRUN_S = 10 * CHUNK_S  # a chunk of automatic size stops after this time, so that all workers share its other items
+STRETCHED_OVERRUN = 2  # a chunk that is made longer because of its overhead stops at this multiple of its duration
 EARLY_STRETCH = 7  # chunks may take this many times as long while each worker has several of them ahead
 OVERHEAD_SHARE_MAX = 0.1  # of a chunk's duration. Sending is slow if all items refer to one large object
 
@@ -24,7 +25,7 @@ class ChunkSizer:
     @property
     def overrun_s(self) -> float:
         """The time after which the next chunk should stop."""
-        return OVERRUN_S * self._stretch
+        return max(OVERRUN_S, STRETCHED_OVERRUN * CHUNK_S * self._stretch)
 
     @property
     def _stretch(self) -> float:

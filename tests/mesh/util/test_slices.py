@@ -69,6 +69,13 @@ def test_slices_shrink_towards_the_end_of_a_map():
     assert [sizer.size_for(left) for left in (10_000, 64, 10)] == [9, 4, 1]
 
 
+def test_a_small_overhead_does_not_let_slow_items_hold_a_worker_for_seconds():
+    sizer = chunk_sizes.ChunkSizer()
+    sizer.begin_map(workers=12)
+    sizer.record_overhead(0.01)
+    assert chunk_sizes.OVERRUN_S <= sizer.overrun_s < 0.5
+
+
 def test_the_overhead_of_a_finished_map_does_not_count_for_the_next():
     sizer = chunk_sizes.ChunkSizer()
     call, _ = slices.SlicedMap(None, sizer, None).add((0,))
