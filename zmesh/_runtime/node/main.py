@@ -73,6 +73,7 @@ UNKNOWN_MAX = 256  # at most this many distinct unknown message types are logged
 # If the event loop stalls for longer than this, the failure detector is told, so that it does not blame other members
 # for the heartbeats missed during the stall.
 LAG_S = 0.25
+POLL_INTERVAL_S = 0.01  # while work never runs out, descriptors are polled at this interval
 
 
 def _has_job_files(copy: bytes) -> bool:
@@ -407,9 +408,9 @@ class Node:
         if self._notice:
             TerminationNotice(self._notice, self._commands, self._timers, self._stop, log_line).poll(monotonic())
         while self._running and not self._fatal_error:
-            self._work()
+            is_busy = self._work()
             if self._running and not self._fatal_error:
-                self._sleep()
+                self._poll(may_sleep=not is_busy)
         fatal_error = self._fatal_error
         if not fatal_error:
             self._leave()
@@ -515,10 +516,10 @@ class Node:
         deadline = monotonic() + seconds
         wake = self._timers.set(deadline, lambda now: None)
         while True:
-            self._work()
+            is_busy = self._work()
             if condition() or monotonic() >= deadline or not self._running or self._forks.died:
                 break
-            self._sleep()
+            self._poll(may_sleep=not is_busy)
         self._timers.cancel(wake)
 
     def join(self, give_up_s: float | None) -> None:
@@ -548,12 +549,14 @@ class Node:
             raise NotRunningError(reason) if mesh.guest else ConfigError(reason)
         self.record["relay"] = mesh.relay.hex()
 
-    def _work(self) -> None:
-        """Run due timers, handle all messages that have arrived, and carry out effects."""
-        mesh = self._mesh
-        more = True
-        # Run timers on every iteration: under overload this loop never exits, but heartbeats must still be sent.
-        while more:
+    def _work(self) -> bool:
+        """Run due timers, handle the messages that have arrived, and carry out effects. Return whether work is left.
+
+        It returns after a short time in any case, because only a poll shows that another host has sent something, or
+        that a worker has started or exited.
+        """
+        mesh, deadline = self._mesh, monotonic() + POLL_INTERVAL_S
+        while True:
             self._tick()
             more = mesh is not None and mesh.drain(monotonic())
             more = self._socket.drain(self._receive_local, self._forward) or more
@@ -563,6 +566,8 @@ class Node:
             if mesh is not None and mesh.changed:
                 self._watch.replace(mesh.descriptors(), mesh.ready)
                 more = True
+            if not more or self._ticked_s > deadline:
+                return more
 
     def _tick(self) -> None:
         now = monotonic()
@@ -573,9 +578,9 @@ class Node:
         self._timers.tick(now)
         self._run_effects()
 
-    def _sleep(self) -> None:
-        """Sleep until the next deadline, or until a descriptor is ready."""
-        deadline = self._timers.next_deadline()
+    def _poll(self, *, may_sleep: bool) -> None:
+        """Handle the descriptors that are ready. With `may_sleep`, wait for one until the next deadline."""
+        deadline = self._timers.next_deadline() if may_sleep else 0.0
         self._watch.dispatch(self._watch.wait(None if deadline is None else max(0.0, deadline - monotonic())))
 
     def _receive_local(self, peer: PeerID, frame: bytes) -> None:
