@@ -1,7 +1,6 @@
 """Idle workers take over the calls of a slow function."""
 
 import os
-import random
 import threading
 import time
 
@@ -235,17 +234,3 @@ def test_a_function_with_state_has_its_serial_result(table, create):
     function = create()
     rows = table.map(lambda row: time.sleep(0.03) or {"value": function(row["id"])}).take_all()
     assert [row["value"] for row in rows] == [*map(create(), range(150))]
-
-
-def test_late_changes_that_cannot_be_undone_give_the_serial_result_or_an_error(table):
-    def draw(row, generator=random.Random(0)):  # noqa: B008
-        time.sleep(0.03)
-        return {"value": generator.random() if row["id"] >= 60 else 0.0}
-
-    generator = random.Random(0)
-    expected = [generator.random() if number >= 60 else 0.0 for number in range(150)]
-    try:
-        outcome = [row["value"] for row in table.map(draw).take_all()]
-    except zmesh.exceptions.ConfigError as error:
-        outcome = str(error)
-    assert outcome == expected or "Pass concurrency=1" in outcome

@@ -203,3 +203,38 @@ def test_an_error_that_only_another_host_has_skips_no_row(monkeypatch):
     with always_helped(random.Random(0), calls):
         assert data.range(100).map(load, on_error="skip").count() == 90
     assert calls
+
+
+@pytest.fixture
+def last_offer_first(monkeypatch):
+    """No helper takes an offer, and the task takes back the last one first."""
+
+    def submit(sharer, calls, offers):
+        for offer in offers:
+            if offer.ref is None and offer.outcomes is None and not sharer._is_off:
+                offer.ref = object()
+
+    monkeypatch.setattr(shared_calls.Sharer, "_submit", submit)
+    monkeypatch.setattr(shared_calls.Sharer, "_wait", lambda *_: [])
+    monkeypatch.setattr(shared_calls.Sharer, "_take_back", lambda _, offers: [one for one in offers if one.ref][-1])
+    monkeypatch.setattr(shared_calls.api, "cancel", lambda ref: None)
+    with always_helped(random.Random(0), []):
+        shared_calls.SAMPLE_S, shared_calls.Sharer._is_slow = 0.0, lambda *_: True
+        yield
+
+
+@pytest.mark.usefixtures("two_cpus", "last_offer_first")
+def test_a_change_that_is_made_ahead_of_its_turn_is_undone():
+    events = []
+    rows = data.range(100, override_num_blocks=1).map(
+        lambda row: events.extend([1] * (row["id"] >= 10)) or {"count": len(events)}
+    )
+    assert [row["count"] for row in rows.take_all()] == [0] * 9 + [*range(91)]
+
+
+@pytest.mark.usefixtures("two_cpus", "last_offer_first")
+def test_it_is_an_error_if_it_cannot_be_undone():
+    generator = random.Random(0)
+    rows = data.range(100, override_num_blocks=1).map(lambda row: {"x": row["id"] >= 10 and generator.random() > 0})
+    with pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1"):
+        rows.take_all()
