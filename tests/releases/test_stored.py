@@ -84,6 +84,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "spawn",
         "state",
         "tensors",
+        "undoing",
     )
     package = zmesh._runtime.values
     names = [one.name for one in pkgutil.iter_modules(package.__path__) if one.name not in never_stored]
