@@ -47,12 +47,11 @@ class AsyncResult(standard.AsyncResult[Any]):
         joined: Callable[[list[Any]], Any],
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
-        chunksize: int = 1,
     ) -> None:
         self._joined = joined
         self._callbacks = callback, error_callback
         self._futures = futures
-        self._number_left, self._chunksize = len(futures), chunksize  # progress bars read these names
+        self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
         self._lock = threading.Lock()
         self._done = Latch()
         self._value: Any = None
@@ -347,7 +346,9 @@ class Pool(SentAsStub, standard.Pool):
         else:
             captured = executor._capture(partial(call_each if is_star else _each, func))
             futures = [executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
-        return AsyncResult(futures, _chained, callback, error_callback, size)
+        result = AsyncResult(futures, _chained, callback, error_callback)
+        result._chunksize = size
+        return result
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
         """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
