@@ -169,3 +169,25 @@ def test_a_program_does_not_wait_for_a_mesh_that_has_crashed(site):
     os.kill(node, signal.SIGKILL)
     assert process.wait(NO_MEMBERS_S + HANGS_S) == 1
     assert "no host runs a node" in site.output("tasks")
+
+
+ASKING = """
+import sys, zmesh
+from zmesh._base.files import aws
+zmesh.init(namespace="asking")
+@zmesh.remote(lifetime="detached", name="asker", get_if_exists=True, num_cpus=1)
+class Asker:
+    def ask(self):
+        return aws.is_driver_running()
+asker = Asker.remote()
+print(zmesh.get(asker.ask.remote()))
+if sys.argv[1] == "last":
+    zmesh.kill(asker)
+"""
+
+
+@pytest.mark.parametrize("machine", [HOST, LAPTOP], ids=["member", "remote client"])
+def test_a_detached_actor_knows_whether_its_program_can_still_test_an_s3_endpoint(site, machine):
+    variables = {"ZMESH_NODE": site.hosts.address(HOST)} if machine == LAPTOP else {}
+    runs = [site.hosts.run(machine, [sys.executable, "-c", ASKING, run], env=variables) for run in ("first", "last")]
+    assert [run.stdout for run in runs] == ["True\n", "False\n"], runs

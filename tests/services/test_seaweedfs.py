@@ -170,6 +170,18 @@ def checkpoint():
 def memo():
     return in_task(lambda: 6, memo=url + "/memo")
 
+def detached():
+    saver = zmesh.remote(type("Saver", (), {"save": lambda self: store.save("kept", 6)}))
+    actor = saver.options(lifetime="detached", name="saver", num_cpus=0.1).remote()
+    try:
+        zmesh.get(actor.save.remote())
+    finally:
+        zmesh.kill(actor)
+    return store.load("kept")
+
+def deleted_rows():
+    return data.read_delta(url + "/vectors").map(dict).sum("id")
+
 def nested():
     return in_task(lambda: min(write(), read(), delta()))
 
@@ -190,7 +202,7 @@ def project_with_tunnel(server, tmp_path, monkeypatch, **variables):
 
 @pytest.mark.parametrize("release", ["0682cdef", ""])
 def test_hosts_reach_the_server_at_their_own_address(server, tmp_path, monkeypatch, release):
-    uses, variables = ["write", "read", "s3a", "delta", "checkpoint", "memo", "nested"], {}
+    uses, variables = ["write", "read", "s3a", "delta", "checkpoint", "memo", "nested", "detached"], {}
     if release:
         uses.remove("read")  # its tasks tried the tunnel
         variables["PYTHONPATH"] = str(extract_release(release, tmp_path / "release"))
@@ -226,7 +238,25 @@ def test_hosts_do_not_use_another_server_in_place_of_the_tunnel(server, tmp_path
     server.put(f"{name}/a.csv", b"id\n6\n"), other.put(f"{name}/a.csv", b"id\n77\n")
     project = project_with_tunnel(server, tmp_path, monkeypatch, AWS_ENDPOINT_URL=f"http://127.0.0.1:{other.port}")
     program = TUNNELLED.replace('read_parquet(url + "/rows")', 'read_csv(url + "/a.csv")')
-    write, checkpoint, read = project.run(program, url, {}, "write", "checkpoint", "read").stdout.splitlines()
-    assert all(re.search("the host host-[ab] cannot connect.*env_vars", line) for line in (write, checkpoint))
+    *writes, read = project.run(program, url, {}, "write", "checkpoint", "detached", "read").stdout.splitlines()
+    assert [bool(re.search("the host host-[ab] cannot connect.*env_vars", line)) for line in writes] == [True] * 3
     assert "connect to tunnel" in read
     assert keys_below(other, url) == keys_below(server, url) == [f"{s3.BUCKET}/{name}/a.csv"]
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_hosts_read_only_the_programs_table_with_deletion_vectors(server, tmp_path, monkeypatch, request, is_same):
+    own, url = server if is_same else s3.Server(), f"s3://{s3.BUCKET}/{uuid.uuid4().hex}"
+    if not is_same:
+        request.addfinalizer(own.kill)
+        until(own.put, 120)
+    for holder, value in {own: 77, server: 6}.items():
+        pytest.importorskip("deltalake").write_deltalake(
+            f"{url}/vectors",
+            pytest.importorskip("pyarrow").table({"id": [value]}),
+            configuration={"delta.enableDeletionVectors": "true"},
+            storage_options={"AWS_ENDPOINT_URL": f"http://127.0.0.1:{holder.port}", "AWS_ALLOW_HTTP": "true"},
+        )
+    project = project_with_tunnel(server, tmp_path, monkeypatch, AWS_ENDPOINT_URL=f"http://127.0.0.1:{own.port}")
+    output = project.run(TUNNELLED, url, {}, "deleted_rows").stdout
+    assert output == "deleted_rows 6\n" if is_same else "tunnel" in output

@@ -20,8 +20,9 @@ _REFUSAL = (
 sent_endpoint = ""  # if the program has none, each host uses its own
 of_host: dict[str, str | None] = {}  # the endpoint variables that neither the program nor a runtime_env has set
 unsent: dict[str, str | None] = {}  # this host's value of each AWS variable that differs in the program's shell
-# Asks the driver for an object at a URL; see same_server.py. Returns False if the job has no driver.
-request_marker: Callable[[str], bool] = lambda location: False  # noqa: E731
+# For same_server.py: ask the driver for an object at a URL, and whether it runs, which blocks while it is offline.
+request_marker: Callable[[str], None] = lambda location: None  # noqa: E731
+is_driver_running: Callable[[], bool] = lambda: False  # noqa: E731
 
 _reached: set[str] = set()
 _retry_at: dict[str, float] = {}  # by unreachable endpoint

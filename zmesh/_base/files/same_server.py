@@ -1,7 +1,8 @@
 """Lets a host that cannot connect to the program's S3 endpoint, such as a tunnel, use its own address of that server.
 
 Nothing in S3 identifies a server. So the driver creates an empty object at its endpoint, and the worker must find that
-at its own before it writes there.
+at its own before it writes there. A detached actor whose program has ended has no other endpoint to agree with: it
+reads and writes at its host's, unless that has failed the test.
 """
 
 import contextlib
@@ -12,7 +13,6 @@ import os
 import pickle
 import threading
 import time
-from collections.abc import Callable
 from typing import Any, TypeVar
 
 from zmesh._base.files import aws
@@ -24,7 +24,7 @@ T = TypeVar("T")
 TIMEOUT_S = 30.0
 POLL_S = 0.2
 
-_confirmed: set[tuple[str, str, str]] = set()  # (the program's endpoint, this host's, the bucket)
+_is_same: dict[tuple[str, str, str], bool] = {}  # by (the program's endpoint, this host's, the bucket)
 
 
 def confirm(directory: str) -> bool:
@@ -37,21 +37,35 @@ def confirm(directory: str) -> bool:
     if url.scheme not in ("s3", "s3a") or "endpoint_override=" in url.query or not aws.is_cut_off():
         return False
     key = aws.sent_endpoint, aws.own_endpoint(), url.host
-    if key in _confirmed or not aws.has_other_endpoint():
+    if _is_same.get(key) or not aws.has_other_endpoint():
         return True
-    location = join(directory, f".zmesh-probe-{os.urandom(16).hex()}")
-    if aws.request_marker(location):
-        marker = _Marker(location)
-        if not _wait_for(marker.exists):
-            raise OSError(
-                f"the host {os.uname().nodename} cannot connect to your S3 endpoint {key[0]}, and its own, {key[1]}, "
-                f"does not show a test object that your program was asked to write to the bucket {url.host}. If they "
-                "are one server, call "
-                f'zmesh.init(runtime_env={{"env_vars": {{"{aws.endpoint_variable()}": "{key[1]}"}}}})'
-            )
-        marker.remove()
-        _confirmed.add(key)
+    _is_same[key] = _finds_marker(directory, default=key not in _is_same)
+    if not _is_same[key]:
+        raise OSError(
+            f"the host {os.uname().nodename} cannot connect to your S3 endpoint {key[0]}, and its own, {key[1]}, "
+            f"does not show a test object that your program was asked to write to the bucket {url.host}. If they "
+            "are one server, call "
+            f'zmesh.init(runtime_env={{"env_vars": {{"{aws.endpoint_variable()}": "{key[1]}"}}}})'
+        )
     return True
+
+
+def _finds_marker(directory: str, *, default: bool) -> bool:
+    """Return whether an object of the driver appears at this host's endpoint, or `default` if the program has ended."""
+    if not aws.is_driver_running():
+        return default
+    location = join(directory, f".zmesh-probe-{os.urandom(16).hex()}")
+    marker = _Marker(location)
+    aws.request_marker(location)
+    for _ in range(round(TIMEOUT_S / POLL_S)):  # a count, so that the time for which a laptop sleeps does not matter
+        is_running = aws.is_driver_running()
+        if marker.exists():
+            marker.remove()
+            return True
+        if not is_running:
+            return default
+        time.sleep(POLL_S)
+    return False
 
 
 def show_marker(location: str) -> None:
@@ -62,17 +76,13 @@ def show_marker(location: str) -> None:
             marker = _Marker(location)
             marker.create()
             stack.callback(marker.remove)
-            _wait_for(lambda: not marker.exists())
+            for _ in range(round(TIMEOUT_S / POLL_S)):
+                if not marker.exists():
+                    break
+                time.sleep(POLL_S)
 
     with contextlib.suppress(RuntimeError):  # the interpreter is exiting
         threading.Thread(target=show, name="zmesh-s3-marker", daemon=False).start()
-
-
-def _wait_for(condition: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (holds := condition()) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return holds
 
 
 class _Marker:

@@ -51,13 +51,13 @@ class WorkerFiles:
         self._job_id = b""
         self._entered_program: tuple[Any, ...] = ()  # identifies the last package of the driver's directory
         self._serves_driver = False  # whether the job has a driver that fetches the files of its tasks
-        self._is_detached = False  # whether the job is that of detached actors, which have outlived their driver
+        self.is_detached = False  # whether the job is that of detached actors, which have outlived their driver
 
     def join(self, config: dict[str, Any], job_id: bytes) -> None:
         """Begin to work for a job, whose settings `program` has taken over."""
         self._job_id = job_id
         self._serves_driver = config.get("driver") == job_id
-        self._is_detached = "driver" in config and not self._serves_driver
+        self.is_detached = "driver" in config and not self._serves_driver
         missing.place = missing.Place() if self._program.elsewhere else None
         if self._program.elsewhere and config.get("driver") and self.accesses is None:
             self._watch_accesses(config)
@@ -66,7 +66,7 @@ class WorkerFiles:
         """Record that tasks run in the `working_dir` of a runtime environment."""
         if self._program.elsewhere:
             missing.place = missing.Place(os.fsdecode(drivers_cwd), path)
-        if (self._serves_driver or self._is_detached) and os.path.basename(path).startswith(WORK):
+        if (self._serves_driver or self.is_detached) and os.path.basename(path).startswith(WORK):
             self._watcher.watch(path)
 
     def finish(self) -> bool:
@@ -91,9 +91,8 @@ class WorkerFiles:
             config.get("variables", {}), lambda name: accesses.report_soon(CopyEvent.VARIABLE_READ, name)
         )
 
-    def _request_marker(self, location: str) -> bool:
-        self._report(CopyReport(CopyEvent.MARKER_WANTED, os.uname().nodename, os.fsencode(location), b""))
-        return self._serves_driver
+    def _request_marker(self, location: str) -> None:
+        self._send_report(CopyReport(CopyEvent.MARKER_WANTED, os.uname().nodename, os.fsencode(location), b""))
 
     def ignore_variables(self, names: Iterable[str | bytes]) -> None:
         """Stop watching the environment variables that the program has set for its tasks."""
@@ -105,12 +104,12 @@ class WorkerFiles:
     def _report(self, report: CopyReport) -> None:
         if self._serves_driver:
             self._send_report(report)
-        elif self._is_detached and report.event == CopyEvent.WRITTEN:
+        elif self.is_detached and report.event == CopyEvent.WRITTEN:
             from zmesh._runtime.files.watching.host_differences import warn_written_by_detached
 
             warn_written_by_detached(report.host, os.fsdecode(os.path.join(report.path, report.detail)))
             self._send_report(CopyReport(CopyEvent.WRITTEN_BY_DETACHED, report.host, report.path, report.detail))
-        elif self._is_detached and report.event in _FOR_ANY_DRIVER:
+        elif self.is_detached and report.event in _FOR_ANY_DRIVER:
             self._send_report(report)
 
     def enter_program(
@@ -171,7 +170,7 @@ class WorkerFiles:
         self._program.substitutes[cwd] = copy
         self._watcher.shared_links |= {f"{copy}/{name}" for name in links}
         self._program.restore_directory()
-        if self._serves_driver or self._is_detached:
+        if self._serves_driver or self.is_detached:
             self._watcher.watch(copy, cwd)
 
     def _watch_own_directories(self, root: str, wanted: str, layout: layouts.Layout) -> None:
@@ -246,7 +245,7 @@ class WorkerFiles:
         self._watcher.shared_links |= {f"{copy}/{name}" for name, to in layout.links.items() if os.path.isabs(to)}
         self._program.use_copy(root, copy)
         missing.place = missing.Place(root, copy, layout.omitted, layout.incomplete)
-        if self._serves_driver or self._is_detached:
+        if self._serves_driver or self.is_detached:
             self._watcher.watch(copy, root, [name for name in layout.incomplete if name not in own])
 
     def working_copy(self, package: str, links: dict[str, str]) -> str:

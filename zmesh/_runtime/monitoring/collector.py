@@ -10,14 +10,15 @@ from zmesh._core.host_names import node_text
 from zmesh._core.monitoring.node_side import FAN_OUT, query_timeout_s, split_into_subtrees
 from zmesh._core.monitoring.rows import merge
 from zmesh._runtime.session.session import Session
-from zmesh._wire.ids import NodeID, node_peer
+from zmesh._wire.ids import NodeID, PeerID, home_of, node_peer
 from zmesh._wire.messages import INLINE
 from zmesh._wire.messages.monitoring import Query, QueryReply
-from zmesh._wire.rows import Row, unpack_rows
+from zmesh._wire.rows import DriverInfo, Row, of_type, unpack_rows
 
 # A query is sent to several nodes, each of which forwards it to a subtree of other nodes. The query's row limit is
 # divided among the subtrees, but no subtree's share is reduced below this.
 SUBTREE_LIMIT_MIN = 1000
+DRIVERS_MAX = 10_000  # on one host
 SLACK_S = 0.5  # added to the nodes' query timeout, to allow for network latency
 
 
@@ -64,6 +65,24 @@ def query(
     filters = {name: value for name, value in (filters or {}).items() if value is not None}
     replies = _send_queries(session, subtrees, what, filters, since, limit)
     return _merge_replies([(root, reply) for (root, *_), reply in zip(subtrees, replies, strict=True)], limit)
+
+
+def is_running(session: Session, driver: PeerID) -> bool:
+    """Return whether a program is connected. Blocks while its machine is offline."""
+    tickets, node = session.core.tickets, home_of(driver)
+    with session.reactor.lock:
+        ticket = tickets.ask()
+        tickets.await_all(ticket.seq, [node], lambda: tickets.answered(ticket.seq, INLINE, None))  # the node is gone
+        session.core.effects.append(Send(node, Query(ticket.seq, [DriverInfo.KIND], {}, 0.0, DRIVERS_MAX, time(), [])))
+    try:
+        reply: QueryReply | None = session.redeem(ticket)
+    finally:
+        with session.reactor.lock:
+            tickets.node_answered(ticket.seq, node)
+    if reply is None:
+        return False
+    is_refused = bool(reply.silent) and not reply.rows
+    return is_refused or any(row.process.peer == driver for row in of_type(DriverInfo, unpack_rows(reply.rows)))
 
 
 def _send_queries(

@@ -20,6 +20,7 @@ from time import monotonic, process_time
 from types import FrameType
 from typing import Any
 
+from zmesh._base.files import aws
 from zmesh._base.log import set_route, warn
 from zmesh._core import effects as fx
 
@@ -162,6 +163,7 @@ class Worker:
         self._functions = LoadedFunctions(self.core, self.reactor, self.session.values, lambda spec: self._load(spec))
         self._arguments = TaskArguments(self.core, self.reactor, self.store, self.session.values)
         self.environment = Environment(self._fetch_package, self._report_copy)
+        aws.is_driver_running = self._is_driver_running
 
     def begin(self, start: WorkerStart) -> None:
         """Assign a worker ID and a shared-memory status record to this instance. Called in the worker process."""
@@ -454,6 +456,12 @@ class Worker:
         ref: ObjectRef[bytes] = ObjectRef(self.session.values.borrow(oid), self.session)
         data: bytes = self.session.get([ref._entry], None)[0]
         return data
+
+    def _is_driver_running(self) -> bool:
+        from zmesh._runtime.monitoring import collector
+
+        # Only detached actors outlive their driver. The question still makes the others wait while it is offline.
+        return collector.is_running(self.session, self.environment.driver) or not self.environment.files.is_detached
 
     def _report_copy(self, report: CopyReport) -> None:
         with contextlib.suppress(MeshError), self.reactor.turn(poll=False):  # the node may have died

@@ -5,6 +5,8 @@ retried after a conflict. An overwrite commits against the version at the start 
 or are a conflict. If its dataset reads the same table, so are the commits of other processes since `read_delta`.
 """
 
+import hashlib
+import operator
 import os
 import re
 import struct
@@ -21,6 +23,7 @@ import pyarrow as pa
 from zmesh._base.files import same_server
 from zmesh._base.files.locations import resolve_delta
 from zmesh._base.log import warn
+from zmesh._base.pickling import name_or
 from zmesh.data._engine import blocks
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.arithmetic import is_number
@@ -122,8 +125,8 @@ def _delta_snapshot(table: Any, path: str, storage_options: dict[str, str] | Non
         fragments = list(table.to_pyarrow_dataset(parquet_read_options=reading).get_fragments())
     except deltalake.exceptions.DeltaProtocolError:  # deletion vectors or renamed columns need deltalake's own engine
         table.scan()  # raises an error that names the feature if that engine lacks it too
-        arguments = path, table.version(), storage_options
-        return _source("read_delta", _scan_delta, [_DataFile(arguments)], schema, 1, is_ordered=False)
+        version = _DeltaVersion(_delta_digest(table), (path, table.version(), storage_options))
+        return _source("read_delta", _scan_delta, [_DataFile(version)], schema, 1, is_ordered=False)
     added = table.get_add_actions()
     lengths = dict(zip(added["path"].to_pylist(), added["num_records"].to_pylist(), strict=True)) if fragments else {}
     lengths |= {unquote(path): rows for path, rows in lengths.items() if unquote(path) not in lengths}
@@ -145,11 +148,36 @@ def _scan_fragments(whole: pa.Schema, fragments: Sequence[Any], schema: pa.Schem
             yield from group.to_table(schema=whole, columns=schema.names, use_threads=False).to_batches()
 
 
+class _DeltaVersion:
+    """The arguments of a DeltaTable, and what it must contain. Earlier releases send and receive only the arguments."""
+
+    def __init__(self, digest: str, arguments: tuple[Any, ...]) -> None:
+        self.digest, self.arguments = digest, arguments
+
+    def __reduce__(self) -> Any:
+        return operator.call, (name_or(__name__, "_DeltaVersion", {}.get), self.digest, self.arguments)
+
+    def open(self) -> Any:
+        """Return the table, at this host's S3 endpoint if it needs that and finds the very version there."""
+        from deltalake import DeltaTable
+
+        own = same_server.redirected(self.arguments)
+        if own is not self.arguments and _delta_digest(table := DeltaTable(*own)) == self.digest:
+            return table
+        return DeltaTable(*self.arguments)
+
+
+def _delta_digest(table: Any) -> str:
+    names = sorted(uri.rpartition("/")[2] for uri in table.file_uris())
+    return hashlib.sha256(repr((table.metadata().id, names)).encode()).hexdigest()
+
+
 def _scan_delta(tables: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
     import deltalake
 
-    for arguments in tables:
-        yield from deltalake.DeltaTable(*same_server.redirected(arguments)).scan(schema.names)
+    for version in tables:
+        table = version.open() if isinstance(version, _DeltaVersion) else deltalake.DeltaTable(*version)
+        yield from table.scan(schema.names)
 
 
 def iceberg_source(
