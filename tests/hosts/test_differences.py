@@ -113,6 +113,7 @@ glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.w
         ("list(pathlib.Path().rglob('a'))", ".cache/a"),
         ("os.system('cat ignored.csv 2>/dev/null')", "ignored.csv"),
         ("os.listdir()", "ignored.csv"),
+        ("save('own.csv'), os.listdir(), open('own.csv').close()", "ignored.csv"),
         ("glob.glob(os.path.expanduser('~/inputs/*'))", "inputs/a"),
         ("glob.glob('../inputs/*')", "/tmp/inputs/a"),
         ("os.path.exists('.cache/a')", ".cache/a"),
@@ -131,6 +132,20 @@ def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, na
     project = Project(cluster, {".gitignore": "*.csv", "ignored.csv": "", ".cache/a": ""})
     (line,) = project.run(in_task(body)).splitlines()
     assert name in line.partition("did not find")[2]
+
+
+@pytest.mark.parametrize("built", ["a.o", pytest.param("a.csv", marks=pytest.mark.expects_warnings("files.not_sent"))])
+def test_a_listing_lacks_only_files_of_the_kind_that_the_task_reads(cluster, built):
+    files = {".gitignore": "*.log\nbuild/", "notes.log": "", f"build/{built}": "", "a.csv": ""}
+    err = Project(cluster, files).run(in_task("[open(name).close() for name in os.listdir() if name[-4:] == '.csv']"))
+    assert err == "" if built == "a.o" else "/build. " in err.partition("did not find")[2]
+    assert "notes.log" not in err
+
+
+def test_a_traceback_that_python_prints_is_no_search_for_the_script(cluster):
+    err = Project(cluster).run(in_task("type('Broken', (), {'__del__': lambda self: 1 / 0})()"))
+    assert "ZeroDivisionError" in err
+    assert "did not find" not in err
 
 
 @pytest.mark.expects_warnings("files.conflict")

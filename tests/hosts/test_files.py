@@ -412,6 +412,33 @@ zmesh.get(on(1, lambda: add(sqlite3.connect("a.db"), "task").close()).remote())
         assert rows == (["task"] * (ending == "pass") + ["user"] * ("user" in ending) + ["late"]) * run
 
 
+LEFT_OPEN = """
+import sqlite3
+def add():
+    with sqlite3.connect("results.db") as own, open("results.csv", "w") as file:
+        file.write(str(own.execute("insert into rows values (1)").rowcount))
+db = sqlite3.connect("results.db")
+db.execute("create table if not exists rows(number)")
+zmesh.get(on(1, add).remote())
+"""
+
+
+def test_a_database_that_is_left_open_comes_back_with_its_namesake(cluster):
+    project = Project(cluster)
+    for run in 1, 2:
+        assert project.run(LEFT_OPEN, env={"ZMESH_NODE": f"{cluster.hosts.address(1)}:27700"}) == ""
+        with contextlib.closing(sqlite3.connect(project.here / "results.db")) as db:
+            assert db.execute("select count(*) from rows").fetchone() == (run,)
+        assert (project.here / "results.csv").read_text() == "1"
+
+
+@pytest.mark.expects_warnings("files.read_too_early")
+def test_a_query_of_a_database_that_was_left_open_is_too_early(cluster):
+    err = Project(cluster).run(f"{LEFT_OPEN}time.sleep(0.5); db.execute('select count(*) from rows').fetchall()")
+    assert "read_too_early" in err
+    assert "results.db" in err
+
+
 def test_a_file_that_is_left_open_for_reading_at_exit_is_replaced(cluster):
     project = Project(cluster, {"state": "sent"})
     assert project.run("file = open('state'); zmesh.get(on(1, save).remote('state'))") == ""

@@ -18,6 +18,7 @@ Observer = Callable[..., None]
 
 SEEN_MAX = 100_000
 _IGNORED = AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError
+_READING = frozenset(("r", "rb", "rt"))
 _OPEN, _OS_OPEN, _OPEN_CODE = sys.modules["_io"].open, os.open, io.open_code
 
 
@@ -112,40 +113,55 @@ def observe(owner: Any, name: str, observer: Observer | None, *, on_missing: Obs
 class _ObservedOpen(_ObservedBuiltin):
     """`open` is called so often that a repeated call must not reach the observer."""
 
-    def __init__(self, observer: Observer, on_missing: Observer | None, seen: Seen) -> None:
+    def __init__(self, observer: Observer, on_missing: Observer | None, on_read: Observer | None, seen: Seen) -> None:
         super().__init__(builtins.open, "builtins", observer, on_missing)
-        self._opening, self._seen = observer, seen
+        self._opening, self._on_read, self._seen = observer, on_read, seen
 
     def __call__(self, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        seen = self._seen
+        seen, on_read = self._seen, None
         try:  # this repeats `notify` and `Seen.add`, whose calls would add a tenth to the cost of opening a file
-            key = file if type(file) is str else os.fspath(file), mode
-            if seen.epochs.get(key) != (epoch := seen.epoch()):
+            name = file if type(file) is str else os.fspath(file)
+            if seen.epochs.get(key := (name, mode)) != (epoch := seen.epoch()):
                 if len(seen.epochs) >= SEEN_MAX:
                     seen.epochs.clear()
                 seen.epochs[key] = epoch
-                self._opening(sys._getframe().f_back, key[0], mode)
+                if mode not in _READING or (on_read := self._on_read) is None:
+                    self._opening(sys._getframe().f_back, name, mode)
         except TimeoutError:
             raise
         except _IGNORED:
             pass
         try:
-            return self._original(file, mode, *args, **kwargs)
+            stream = self._original(file, mode, *args, **kwargs) if args or kwargs else self._original(file, mode)
         except FileNotFoundError:
+            if on_read is not None:
+                notify(self._opening, sys._getframe().f_back, name, mode)
             if self._on_missing is not None:
                 notify(self._on_missing, sys._getframe().f_back, file, mode)
             raise
+        if on_read is not None:
+            try:
+                on_read(sys._getframe(1), name, epoch)
+            except TimeoutError:
+                raise
+            except _IGNORED:
+                pass
+        return stream
 
 
-def observe_open(observer: Observer, on_missing: Observer | None = None, seen: Seen | None = None) -> None:
+def observe_open(
+    observer: Observer, on_missing: Observer | None = None, on_read: Observer | None = None, seen: Seen | None = None
+) -> None:
     """Like `observe`, for `open` and `io.open`. The observers are given only the frame, the path and the mode.
 
     Args:
+        on_read: Called instead of `observer` once a file has been opened only for reading, with the frame, the path
+            and the epoch. It need not ask the system whether the file exists.
         seen: The (file, mode) pairs for which `observer` has been called. By default, it sees every call.
     """
     if isinstance(builtins.open, types.BuiltinFunctionType):
         builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
-    vars(builtins)["open"] = vars(io)["open"] = _ObservedOpen(observer, on_missing, seen or Seen(object))
+    vars(builtins)["open"] = vars(io)["open"] = _ObservedOpen(observer, on_missing, on_read, seen or Seen(object))
 
 
 @contextlib.contextmanager

@@ -35,13 +35,19 @@ def reading(path: str) -> Iterator[BinaryIO]:
             os.close(fd)
 
 
+def open_files() -> set[tuple[int, int]]:
+    """Return the device and inode of each file that this process has open, other than in this module."""
+    identities = set()
+    for fd in _system.open_descriptors().keys() - {fd for _, fd in list(_kept)}:
+        with contextlib.suppress(OSError):
+            identities.add(_identity(os.fstat(fd)))
+    return identities
+
+
 def close_unneeded() -> None:
     """Close the files that only this module still has open."""
     if entries := list(_kept):
-        in_use = set()
-        for fd in _system.open_descriptors().keys() - {fd for _, fd in entries}:
-            with contextlib.suppress(OSError):
-                in_use.add(_identity(os.fstat(fd)))
+        in_use = open_files()
         for identity, fd in entries:
             if identity not in in_use and _take((identity, fd)):
                 os.close(fd)

@@ -26,7 +26,13 @@ if TYPE_CHECKING:
     from zmesh._runtime.files.watching.task_accesses import TaskAccesses
 
 # These are also sent for detached actors.
-_FOR_ANY_DRIVER = (CopyEvent.VARIABLE_READ, CopyEvent.CONTENTS, CopyEvent.WRITTEN_ELSEWHERE, CopyEvent.LISTED)
+_FOR_ANY_DRIVER = (
+    CopyEvent.VARIABLE_READ,
+    CopyEvent.CONTENTS,
+    CopyEvent.WRITTEN_ELSEWHERE,
+    CopyEvent.SUFFIXES_READ,
+    CopyEvent.LISTED,
+)
 
 
 class WorkerFiles:

@@ -25,6 +25,7 @@ class CopyEvent(IntEnum):
     REREAD = 15  # like READ, names of files that tasks have written
     JOB_STARTED = 16  # only to the node: `path` is the copy in which this worker runs a submitted command
     MARKER_WANTED = 17  # `path` is the URL of an empty S3 object that the driver is to create for a moment
+    SUFFIXES_READ = 18  # precedes 8 for a `path`: `detail` is those of the files read there afterwards, as JSON
 
 
 @message(150)

@@ -106,18 +106,30 @@ class Merge:
                 )
                 for name, versions in files.items()
             )
-            if not is_disputed and self._conflicts.is_database_left_open(names[0], group):
-                path = self._resolved(names[0])
-                if wal.overwrite(path, group[0].staged):
-                    for version in files[names[0]]:
-                        version.path = path
-                    continue
+            if not is_disputed:
+                files = self._update_open_database(files)
+                group = [version for versions in files.values() for version in versions]
             if reason := self._conflicts.of_group(files, keeps_names=not is_disputed):
                 for version in group:
                     version.conflict = reason
             else:
                 (disputed if is_disputed else agreed).append(group)
         return agreed, disputed
+
+    def _update_open_database(self, files: dict[str, list[Version]]) -> dict[str, list[Version]]:
+        """Update a database that the program has left open, unless a related file conflicts. Return the other files."""
+        for name in files:
+            own = [other for other in files if other == name or name in related.main_files(other, "-")]
+            others = {other: versions for other, versions in files.items() if other not in own}
+            if (
+                self._conflicts.is_database_left_open(name, [version for other in own for version in files[other]])
+                and not self._conflicts.of_group(others, keeps_names=True)
+                and wal.overwrite(path := self._resolved(name), files[name][0].staged)
+            ):
+                for version in files[name]:
+                    version.path = path
+                return others
+        return files
 
     def _take_own_names(self, group: Sequence[Version]) -> None:
         # An old journal must be gone before its database is replaced, and a new one must not come first.

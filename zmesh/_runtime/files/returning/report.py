@@ -24,8 +24,8 @@ def report_merge(versions: Sequence[Version]) -> None:
             "files.conflict",
             f"tasks on {_hosts(lost)} wrote {_names(lost)}, but {some(version.conflict for version in lost)}. Your "
             f"files stay as they are, and those of the tasks are kept as {some(version.path for version in lost)}. "
-            "Let either the program or its tasks write a file, close it here before they end, and move old outputs "
-            f"away first. {SHARE_ADVICE}",
+            "Let either the program or its tasks write a file, and close it here before they end. Move old outputs "
+            f"away first, and send an input with the line `!NAME` in your ignore file. {SHARE_ADVICE}",
         )
     if renamed := [version for version in placed if version.is_renamed]:
         warn(

@@ -5,11 +5,11 @@ import os
 import pathlib
 import stat
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from time import time_ns
 from typing import Any
 
-from zmesh._base import stamps
+from zmesh._base import record_locks, stamps
 from zmesh._options import archives
 from zmesh._options.environments import Package
 from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE
@@ -95,9 +95,7 @@ class SentDirectories:
             selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
         selection.discard([*shared])
         names = [file.name for file in selection.files]
-        with self.originals.reading(
-            file for file in selection.files if file.name in earlier and earlier[file.name].mtime_ns == file.changed_ns
-        ):
+        with self.originals.reading(_likely_outputs(selection.files, earlier)):
             fingerprint = tuple(outdated_files.fingerprint(root, names)) if names else None
             # Even an empty package is sent, because the files of tasks come back only from a copy.
             package = pack(root, selection.files)
@@ -124,6 +122,16 @@ class SentDirectories:
             links,
         )
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
+
+
+def _likely_outputs(files: list[archives.File], earlier: Mapping[str, outputs.Output]) -> Iterator[archives.File]:
+    """Yield the untouched outputs of earlier runs, and the files that the program has open, such as databases."""
+    held = record_locks.open_files()
+    for file in files:
+        with contextlib.suppress(OSError):
+            is_output = file.name in earlier and earlier[file.name].mtime_ns == file.changed_ns
+            if is_output or ((status := os.stat(file.path)).st_dev, status.st_ino) in held:
+                yield file
 
 
 def add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: selections.Selection) -> None:

@@ -12,7 +12,7 @@ _ITEMS_MAX = 100  # how much of a list, tuple or dict among the arguments is sea
 _HAS_VARARGS, _HAS_VARKEYWORDS = 0x04, 0x08  # flags of a code object; `inspect` is slow to import
 
 own_modules: set[str] = set()  # installed packages that count as the user's code; see `packages.own_modules`
-_last_user_code: CodeType | None = None  # most accesses come from the same function as the previous one
+last_user_code: CodeType | None = None  # most accesses come from the same function as the previous one
 
 
 def library_frames(frame: FrameType | None) -> list[FrameType] | None:
@@ -20,15 +20,15 @@ def library_frames(frame: FrameType | None) -> list[FrameType] | None:
 
     Return None if zmesh has called them, or they are part of an import.
     """
-    global _last_user_code
-    if frame is not None and frame.f_code is _last_user_code:
+    global last_user_code
+    if frame is not None and frame.f_code is last_user_code:
         return []
     frames: list[FrameType] = []
     while frame is not None and frame.f_globals is vars(observed_calls):  # one wrapper may call another
         frame = frame.f_back
     while frame is not None and (module := package_of(frame)) not in ("zmesh", "zmesh_cli"):
         if module in own_modules or is_user_frame(frame):
-            _last_user_code = frame.f_code
+            last_user_code = frame.f_code
             return frames
         if frame.f_code.co_filename.startswith("<frozen importlib."):
             return None

@@ -14,6 +14,7 @@ from zmesh._base.log import warn
 from zmesh._core import effects as fx
 from zmesh._runtime.files.watching.written_files import some
 from zmesh._runtime.program.package_versions import VersionWarnings
+from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CopyEvent
 
 EVENTS = (
@@ -21,6 +22,7 @@ EVENTS = (
     CopyEvent.CONTENTS,
     CopyEvent.WRITTEN_OUTSIDE,
     CopyEvent.WRITTEN_ELSEWHERE,
+    CopyEvent.SUFFIXES_READ,
     CopyEvent.LISTED,
     CopyEvent.WRITTEN_BY_DETACHED,
 )
@@ -34,6 +36,7 @@ class HostDifferences:
         self._versions = VersionWarnings()
         self._arrived: set[str] = set()  # the files of tasks that are here, through a mount that changes inode numbers
         self._has_missing = False
+        self._suffixes: dict[tuple[PeerID, str], list[str]] = {}  # for a worker's next listing of a directory
         self._lock = threading.Lock()
         self._reports: deque[fx.CompareVersions | fx.CopyReported] = deque()
         self._thread: threading.Thread | None = None
@@ -67,14 +70,15 @@ class HostDifferences:
                 if warning := self._versions.warning(report.host, report.differences):
                     warn("connect.package_versions", warning)
             else:
-                self._compare(report.event, report.host, os.fsdecode(report.path), os.fsdecode(report.detail))
+                self._compare(report)
 
-    def _compare(self, event: int, host: str, path: str, detail: str) -> None:
+    def _compare(self, report: fx.CopyReported) -> None:
         import json
 
         from zmesh._runtime.files import copies
         from zmesh._runtime.files.watching import listings
 
+        event, host, path, detail = report.event, report.host, os.fsdecode(report.path), os.fsdecode(report.detail)
         if event == CopyEvent.VARIABLE_READ:
             warn(
                 "files.shell_variable",
@@ -90,9 +94,11 @@ class HostDifferences:
             with contextlib.suppress(OSError):
                 if os.stat(path).st_mtime >= modified_s and copies.digest_of(path, nbytes) == digest:
                     self._arrived.add(path)
+        elif event == CopyEvent.SUFFIXES_READ:
+            self._suffixes[report.worker, path] = json.loads(detail)
         elif event == CopyEvent.LISTED:
-            listing = listings.Listing(*json.loads(detail))
-            if not self._has_missing and (lacking := listings.lacked_by(listing, os.path.expanduser(path))):
+            listing, suffixes = listings.Listing(*json.loads(detail)), self._suffixes.pop((report.worker, path), [])
+            if not self._has_missing and (lacking := listings.lacked_by(listing, os.path.expanduser(path), suffixes)):
                 self._has_missing = True
                 action = "" if listing.taken_ns else f" listed {os.path.join(path, listing.pattern)}, and"
                 warn(

@@ -6,7 +6,7 @@ import glob
 import itertools
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from zmesh._base import stamps
@@ -107,14 +107,24 @@ def take(directory: str, pattern: str, *, has_hidden: bool) -> Listing | None:
     return Listing(stamp, pattern, has_hidden, names) if is_complete and len(names) <= NAMES_MAX else None
 
 
-def lacked_by(listing: Listing, directory: str) -> list[str]:
-    """Return the first paths below a directory of this host that another host's listing lacks."""
+def lacked_by(listing: Listing, directory: str, suffixes: Collection[str] = ()) -> list[str]:
+    """Return the first paths below a directory of this host that another host's listing lacks.
+
+    Args:
+        suffixes: Those of the listed files that the task went on to read. As in `OtherReads`, it wanted no others.
+    """
     if stamps.matches(listing.stamp, stamps.read(directory)):
         return []
     theirs = set(listing.names)
     ours, _ = _search(directory, listing.pattern, listing.has_hidden)
     paths = [os.path.join(directory, name) for name in ours if not (name in theirs or re.fullmatch(_OF_TOOLS, name))]
+    paths = [path for path in paths if not suffixes or _holds_any(path, suffixes)]
     return [path for path in paths if not (listing.taken_ns and _is_later(path, listing.taken_ns))]
+
+
+def _holds_any(path: str, suffixes: Collection[str]) -> bool:
+    names, is_complete = _search(path, "**", True) if os.path.isdir(path) else ([path], True)
+    return not is_complete or any(os.path.splitext(name)[1] in suffixes for name in names)
 
 
 def _is_later(path: str, time_ns: int) -> bool:

@@ -21,6 +21,7 @@ from zmesh._runtime.program import wrapped_functions
 
 _RESOLVE, _PATHLIB = pathlib.Path.resolve.__code__, pathlib.Path.resolve.__globals__
 _GETSIZE, _TESTS = os.path.getsize.__code__, ("exists", "isfile", "isdir")
+_DIRECTORIES = frozenset(("", ".", ".."))  # the last parts of a path that are not its name
 
 
 class Lookups(abc.ABC):
@@ -49,13 +50,14 @@ class Lookups(abc.ABC):
     def locate(self, file: Any) -> tuple[str, str]:
         """Return the absolute path of a file, and its `root_of`. Both are cached by directory until `forget`."""
         folder, separator, name = (file if type(file) is str else os.fsdecode(file)).rpartition("/")
-        folder, folders = folder or separator, self._folders
-        if name in ("", ".", "..") or len(folders) >= SEEN_MAX:
-            return (path := os.path.abspath(os.path.join(folder, name))), self.root_of(path)
-        if folder not in folders:
-            folders[folder] = os.path.join(path := os.path.abspath(folder), ""), self.root_of(path)
-        prefix, root = folders[folder]
-        return prefix + name, root
+        if name in _DIRECTORIES:
+            return (path := os.path.abspath(folder + separator + name)), self.root_of(path)
+        if (known := self._folders.get(folder or separator)) is None:
+            if len(self._folders) >= SEEN_MAX:
+                self._folders = {}
+            path = os.path.abspath(folder := folder or separator)
+            known = self._folders[folder] = os.path.join(path, ""), self.root_of(path)
+        return known[0] + name, known[1]
 
     @abc.abstractmethod
     def root_of(self, path: str) -> str:
@@ -63,7 +65,7 @@ class Lookups(abc.ABC):
 
     def _wrap(self) -> None:
         wrapped_functions.after_chdir.append(self.forget)
-        observe_open(self.opened, self._failed, self.seen)
+        observe_open(self.opened, self._failed, self.was_read, self.seen)
         # `os.path.exists` and its relatives get an `os` of their own. Wrapping `os.stat` would slow all its callers,
         # and wrapping these functions would miss `from os.path import exists`, and change the memo keys that hold them.
         vars(genericpath)["os"] = own = ModuleType("os")
@@ -80,6 +82,10 @@ class Lookups(abc.ABC):
     @abc.abstractmethod
     def opened(self, frame: FrameType, file: Any, mode: str = "r") -> None:
         """Called before a path is opened, or its size is asked for."""
+
+    @abc.abstractmethod
+    def was_read(self, frame: FrameType, file: Any, epoch: str) -> None:
+        """Called instead of `opened` after `open` has found a file for reading, which is the commonest access."""
 
     @abc.abstractmethod
     def not_found(self, frame: FrameType, file: Any) -> None:

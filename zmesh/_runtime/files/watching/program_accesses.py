@@ -30,6 +30,9 @@ class Moment(NamedTuple):
     calls: str  # differs after each submission
 
 
+_Moments = dict[str, tuple[int, str]]  # the fields of a Moment, by path; creating the class's instances is slow
+
+
 class ProgramAccesses(Lookups):
     """The last access of each kind to each path. Thread-safe.
 
@@ -47,9 +50,9 @@ class ProgramAccesses(Lookups):
         self.roots: tuple[str, ...] = ()
         self.seen.epoch = str
         self.on_miss: Callable[[Callable[[str], bool]], None] = lambda is_wanted: None
-        self._read: dict[str, Moment] = {}
-        self._written: dict[str, Moment] = {}
-        self._deleted: dict[str, Moment] = {}
+        self._read: _Moments = {}
+        self._written: _Moments = {}
+        self._deleted: _Moments = {}
         self._deleted_patterns: dict[str, Moment] = {}  # relative to "/"
         self._listings: dict[str, dict[tuple[str, bool], Moment]] = {}  # {directory: {(pattern, has_hidden): when}}
 
@@ -90,7 +93,7 @@ class ProgramAccesses(Lookups):
 
     def reads(self) -> list[tuple[str, int]]:
         """Return the paths that the program has read or looked for, each with the last time."""
-        return [(path, moment.time_ns) for path, moment in self._read.copy().items()]
+        return [(path, read_ns) for path, (read_ns, _) in self._read.copy().items()]
 
     def last_use(self, path: str, listed: listings.OtherReads | None = None) -> Moment | None:
         """Return when the program last read or looked for a file.
@@ -106,7 +109,7 @@ class ProgramAccesses(Lookups):
                 is_for_others = listed and listed.explain(directory, pattern, moment.time_ns, path)
                 if not is_for_others and listings.would_show(directory, pattern, has_hidden, path):
                     moments.append(moment)
-        return max(filter(None, moments), default=None)
+        return max(map(Moment._make, filter(None, moments)), default=None)
 
     def last_deletion(self, path: str) -> Moment | None:
         """Return when the program last deleted a path or a directory above it, or tried to."""
@@ -115,7 +118,7 @@ class ProgramAccesses(Lookups):
         for pattern, moment in self._deleted_patterns.copy().items():
             if any(listings.would_show("", pattern, False, part) for part in paths):
                 moments.append(moment)
-        return max(filter(None, moments), default=None)
+        return max(map(Moment._make, filter(None, moments)), default=None)
 
     def opened(self, frame: FrameType, file: Any, mode: str = "r") -> None:
         """Record a read or a write."""
@@ -124,6 +127,14 @@ class ProgramAccesses(Lookups):
                 self._note(self._read, frame, file)
             if mode.strip("rbt"):
                 self._note(self._written, frame, file)
+
+    def was_read(self, frame: FrameType, file: Any, epoch: str) -> None:
+        """Like `opened`, with fewer calls."""
+        path, root = self.locate(file)
+        if root and (frame.f_code is callers.last_user_code or callers.library_frames(frame) is not None):
+            if len(self._read) >= PATHS_MAX:
+                self._read.clear()
+            self._read[path] = time_ns(), epoch
 
     def not_found(self, frame: FrameType, file: Any) -> None:
         """Record an attempt to read."""
@@ -169,13 +180,13 @@ class ProgramAccesses(Lookups):
         if package_of(frame) == "shutil":
             self._deleting(frame, path, dir_fd=dir_fd)
 
-    def _note(self, moments: dict[str, Moment], frame: FrameType, given: Any) -> str:
+    def _note(self, moments: _Moments, frame: FrameType, given: Any) -> str:
         """Record an access and return its path, or return "" if it is not the user's or is outside the roots."""
         path, root = self.locate(given)
         if root and callers.library_frames(frame) is not None:
             if len(moments) >= PATHS_MAX:  # the latest accesses matter most
                 moments.clear()
-            moments[path] = tuple.__new__(Moment, (time_ns(), self.seen.epoch()))  # `now` takes twice as long
+            moments[path] = time_ns(), self.seen.epoch()
             return path
         return ""
 

@@ -39,10 +39,11 @@ from zmesh._wire.messages import CopyEvent
 CHECKED_MAX = 32  # how many directories, listings and commands a worker checks of each
 MISSING_MAX = 1000  # how many missing paths it reports
 PENDING_MAX = 100  # how many written paths are remembered until a task ends
-USED_MAX = 100_000  # how many paths in copies are remembered, to avoid repeated reports
+APPENDED_MAX = 100_000  # how many paths in copies are remembered, to avoid repeated reports
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
 _TEMPORARY = ("/tmp", "/var/tmp", "/run", "/dev")  # what tasks write there is not meant to last
+_USES = CopyEvent.APPENDED, CopyEvent.READ, CopyEvent.WROTE, CopyEvent.REREAD
 
 announced: set[str] = set()  # the directories about whose files a library of zmesh warns itself
 
@@ -74,8 +75,11 @@ class TaskAccesses(Lookups):
         self._missing: deque[tuple[str, str, int]] = deque()  # those of running tasks: (path, original, when)
         self._sent: dict[str, tuple[int, dict[str, int]]] = {}  # {copy: (the time of its record, {path: its time})}
         self._current: set[str] = set()  # the copies whose record has been checked during this task
-        self._used: set[tuple[CopyEvent, str]] = set()  # the paths in copies that tasks have read or appended to
-        self._unreported: deque[tuple[CopyEvent, str, str]] = deque()  # some of those, as (event, copy, name)
+        self._uses: dict[CopyEvent, dict[str, str]] = {event: {} for event in _USES}  # unreported: {path: its copy}
+        self._reads, self._rereads = self._uses[CopyEvent.READ], self._uses[CopyEvent.REREAD]
+        self._appended: set[str] = set()
+        # The listings without a pattern that running tasks have made, with the suffixes that they have read since.
+        self._open_listings: dict[str, tuple[str, listings.Listing, set[str]]] = {}
         self._removals = 0  # how many deleted paths have been checked
         self._write_checks = 0  # how often the end of a task has looked for the first write in a copy
 
@@ -104,8 +108,10 @@ class TaskAccesses(Lookups):
         """Report the files that are still there now that a task has ended, and all else that is queued. Thread-safe."""
         self.has_news = False
         shell_variables.check_interpreter()
+        self._report_listings()
         self._report_missing()
         self._report_uses()
+        missing.forget_lookups()
         self.forget()
         self._current.clear()
         pending, self._pending = self._pending, {}
@@ -129,28 +135,32 @@ class TaskAccesses(Lookups):
     def opened(self, frame: FrameType, file: Any, mode: str = "r") -> None:
         """Note a write, or a read in a copy."""
         path, copy = self.locate(file)
-        if copy and "a" in mode and (CopyEvent.WROTE, path) not in self._used:
+        if copy and "a" in mode and path not in self._uses[CopyEvent.WROTE] and path not in self._appended:
+            if len(self._appended) >= APPENDED_MAX:
+                self._appended.clear()
+            self._appended.add(path)
             self._use(CopyEvent.APPENDED, copy, path)
         if copy and "x" in mode:  # this tests whether it exists
             self._use(CopyEvent.READ, copy, path)
         if mode.strip("rbt"):
             self._written(frame, path, copy)
-        if copy and "r" in mode and (CopyEvent.READ, path) not in self._used:
-            self._read(frame, path, copy)
+        if copy and "r" in mode:
+            self.was_read(frame, file, exists=os.access(path, os.F_OK))
 
-    def _read(self, frame: FrameType, path: str, copy: str) -> None:
-        if callers.library_frames(frame) is None:
+    def was_read(self, frame: FrameType, file: Any, epoch: str = "", *, exists: bool = True) -> None:
+        """Note whether a file in a copy is read as it was sent, or as a task has written it."""
+        path, copy = self.locate(file)
+        if not copy or (frame.f_code is not callers.last_user_code and callers.library_frames(frame) is None):
             return
         if self._watcher.foreign:
             self._check_foreign([path])
-        if path.endswith(".py"):
-            return
-        sent_ns = (self._sent[copy][1] if copy in self._current else self._sent_paths(copy)).get(path)
-        try:
-            is_written = os.access(path, os.F_OK) if sent_ns is None else os.lstat(path).st_mtime_ns != sent_ns
-        except OSError:
-            is_written = False
-        self._use(CopyEvent.REREAD if is_written else CopyEvent.READ, copy, path)
+        if self._open_listings and (listed := self._open_listings.get(os.path.dirname(path))) and exists:
+            listed[2].add(os.path.splitext(path)[1])
+        if path[-3:] != ".py" and path not in self._reads:
+            sent_ns = (self._sent[copy][1] if copy in self._current else self._sent_paths(copy)).get(path)
+            is_written = exists and (sent_ns is None or os.lstat(path).st_mtime_ns != sent_ns)
+            (self._rereads if is_written else self._reads)[path] = copy
+            self.has_news = True
 
     def _renamed(self, frame: FrameType, src: Any, dst: Any) -> None:
         self.opened(frame, dst, "w")
@@ -175,21 +185,16 @@ class TaskAccesses(Lookups):
         return next((copy for copy, root in self._watcher.roots.items() if root and is_below(path, copy)), "")
 
     def _use(self, event: CopyEvent, copy: str, path: str) -> None:
-        if (event, path) not in self._used:
-            if len(self._used) >= USED_MAX:
-                self._used.clear()
-            self._used.add((event, path))
-            self._unreported.append((event, copy, path[len(copy) + 1 :]))
-            self.has_news = True
+        self._uses[event][path] = copy
+        self.has_news = True
 
     def _report_uses(self) -> None:
         batches: dict[tuple[CopyEvent, str], list[str]] = {}
-        with contextlib.suppress(IndexError):
-            while True:
-                event, copy, name = self._unreported.popleft()
-                if event != CopyEvent.APPENDED:  # the driver needs the time of the last one
-                    self._used.discard((event, os.path.join(copy, name)))
-                batches.setdefault((event, copy), []).append(name)
+        for event, uses in self._uses.items():
+            with contextlib.suppress(KeyError):
+                while True:
+                    path, copy = uses.popitem()
+                    batches.setdefault((event, copy), []).append(path[len(copy) + 1 :])
         for (event, copy), names in batches.items():
             self._watcher.report_names(event, copy, names)
         if self._write_checks < CHECKED_MAX and any(event == CopyEvent.WROTE for event, _ in batches):
@@ -273,7 +278,17 @@ class TaskAccesses(Lookups):
                 inside = (path for path in self._sent_paths(self.root_of(directory)) if is_below(path, directory))
                 deleted = [os.path.relpath(path, directory) for path in inside if not os.path.lexists(path)]
                 listing.names.extend(deleted)
-                self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
+                if pattern == "*" and os.getpid() == self._pid:  # what it was made for shows later
+                    self._open_listings[directory], self.has_news = (original, listing, set()), True
+                else:
+                    self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
+
+    def _report_listings(self) -> None:
+        with contextlib.suppress(KeyError):
+            while True:
+                _, (original, listing, suffixes) = self._open_listings.popitem()
+                self._unsent.append((CopyEvent.SUFFIXES_READ, original, json.dumps([*suffixes])))
+                self._unsent.append((CopyEvent.LISTED, original, json.dumps(listing)))
 
     def _sent_paths(self, copy: str) -> dict[str, int]:
         """Return all that was sent to a copy. If any of it is missing, a task has deleted it."""
@@ -301,7 +316,8 @@ class TaskAccesses(Lookups):
             self._use(CopyEvent.READ, copy, path)
         if copy:
             missing.looked_for(path)
-        self._note_missing(frame, given)
+        if copy or not path.endswith(".py"):  # Python itself opens the script's original path to print a traceback
+            self._note_missing(frame, given)
 
     def _note_missing(self, frame: FrameType, given: str) -> None:
         if len(self._looked_up) >= MISSING_MAX:
