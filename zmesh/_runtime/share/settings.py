@@ -6,12 +6,15 @@ import os
 import stat
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zmesh._base import stamps, start
 from zmesh._options.limits import SHARE_VARIABLE, is_text
 from zmesh._wire.constraints import shares_directories
 from zmesh.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    from zmesh._options.ignore_files import Exclusions
 
 PLACEHOLDER_MODE = 0o1700  # marks an empty directory on a host that exists only to be mounted on
 STATUS_FINISH, STATUS_EPOCH, STATUS_BEGIN = range(3)  # the offsets at which a worker reads `View.status_file`
@@ -119,15 +122,29 @@ def describe(given: object) -> Share | None:
     )
 
 
+def rules_of(top: str) -> "Exclusions":
+    """Return what decides which absolute paths, without their first separator, a shared directory hides."""
+    from zmesh._options.ignore_files import Exclusions
+
+    return Exclusions(os.sep, rayignore=False, gitignore=False, ignore_case=_ignores_case(top))
+
+
+def _ignores_case(path: str) -> bool:
+    parent, name = os.path.split(path)
+    with contextlib.suppress(OSError):
+        if name != name.swapcase() and os.path.samefile(path, os.path.join(parent, name.swapcase())):
+            return True
+    return sys.platform == "darwin"
+
+
 def _refuse_hidden(setting: str, paths: Iterable[str], tops: Sequence[str]) -> None:
     """A directory inside another shared one follows that one's ignore files."""
-    from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
+    from zmesh._options.ignore_files import IGNORE_FILES
 
-    rules = Exclusions(os.sep, rayignore=False, gitignore=False)
     for path, top in itertools.product(paths, tops):
         names = os.path.relpath(path, top).split(os.sep) if path != top and is_below(path, top) else []
         for folder in itertools.islice(itertools.accumulate(names, os.path.join, initial=top), 1, None):
-            if rules.matches(folder[1:], is_directory=True):
+            if rules_of(top).matches(folder[1:], is_directory=True):
                 raise ConfigError(
                     f"{setting} names {path}, but {IGNORE_FILES[0]} hides {folder} from the hosts. Remove it there"
                 )

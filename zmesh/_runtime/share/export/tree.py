@@ -8,14 +8,13 @@ import contextlib
 import errno
 import os
 import stat
-import sys
 from collections.abc import Iterable
 from time import monotonic
 
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.protocol import ExplainedError, error_of, is_below, shown
-from zmesh._runtime.share.settings import Share
+from zmesh._runtime.share.settings import Share, rules_of
 from zmesh._system import exports
 from zmesh.exceptions import ConfigError
 
@@ -218,23 +217,12 @@ class Tree:
 
     def _reload(self) -> None:
         self._expiry_s = monotonic() + RULES_S
-        self._rules = {
-            root: Exclusions(os.sep, rayignore=False, gitignore=False, ignore_case=_ignores_case(root))
-            for root in self._roots
-        }
+        self._rules = {root: rules_of(os.fsdecode(root)) for root in self._roots}
         self._identities, self._visible = {}, set()
         for path, reason in self._withheld.items():
             with contextlib.suppress(OSError):
                 status = os.stat(path)
                 self._identities[status.st_dev, status.st_ino] = reason
-
-
-def _ignores_case(path: bytes) -> bool:
-    parent, name = os.path.split(path)
-    with contextlib.suppress(OSError):
-        if name != name.swapcase() and os.path.samefile(path, os.path.join(parent, name.swapcase())):
-            return True
-    return sys.platform == "darwin"
 
 
 def _enter(name: bytes, parent: int) -> int:
