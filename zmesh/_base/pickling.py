@@ -47,6 +47,9 @@ def _cloud_pickler(has_reducers: bool) -> Any:
     return type("Pickler", (cloudpickle.Pickler,), {"dispatch_table": table})
 
 
+CachedFunction = type(functools.cache(len))  # which has no public name
+
+
 class Call:
     """Unpickles as the result of `function(*arguments)`."""
 

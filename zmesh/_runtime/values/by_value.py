@@ -21,7 +21,7 @@ from contextlib import AbstractContextManager
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
-from zmesh._base.pickling import Call, LimitedFile, name_or
+from zmesh._base.pickling import CachedFunction, Call, LimitedFile, name_or
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
@@ -44,7 +44,6 @@ from zmesh._runtime.values.importability import is_bound
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CAPSULES_MAX, PROCESS, THREAD, Capsule
 from zmesh._runtime.values.state import Pool as Pool
 
-_Cached = type(functools.cache(len))
 # Definitions in modules with these prefixes exist in every process, so cloudpickle's slow check of whether they can be
 # imported is skipped.
 _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
@@ -224,7 +223,7 @@ class _Pickler:
             resolve_lazy_imports(vars(value), vars(value))
             if self._captured is not None:
                 self._captured.add_module(value)
-        if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
+        if cls is not types.FunctionType and cls is not CachedFunction and not issubclass(cls, type):
             reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
             return reduce_error(value) if reduced is NotImplemented else reduced
         name = getattr(value, "__qualname__", "")
@@ -277,7 +276,7 @@ class _Pickler:
 
     def _cloudpickle(self, value: Any) -> Any:
         """Return cloudpickle's reduce tuple for a function or class."""
-        if type(value) is _Cached:
+        if type(value) is CachedFunction:
             return _reduce_cached(value)
         return super().reducer_override(value)  # type: ignore[misc]
 
@@ -508,7 +507,11 @@ def _open(digest: bytes, blob: bytes, name: str) -> Any:
     def read() -> Any:
         existing = vars(sys.modules["__main__"]).get(name)
         definition = pickle.loads(blob)
-        if not suffix and type(definition) in (types.FunctionType, _Cached) and _are_equal(existing, definition, set()):
+        if (
+            not suffix
+            and type(definition) in (types.FunctionType, CachedFunction)
+            and _are_equal(existing, definition, set())
+        ):
             definitions.define(name, existing)
             return existing
         return definition
@@ -527,7 +530,7 @@ def _are_equal(first: Any, second: Any, seen: set[tuple[int, int]]) -> bool:
     seen.add((id(first), id(second)))
     if type(first) is not type(second):
         return False
-    if isinstance(first, _Cached):
+    if isinstance(first, CachedFunction):
         return _are_equal(first.__wrapped__, second.__wrapped__, seen)
     if isinstance(first, types.FunctionType):
         if first.__code__ != second.__code__ or first.__closure__ or second.__closure__:

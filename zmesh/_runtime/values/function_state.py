@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from time import thread_time
 from typing import Any
 
+from zmesh._base.pickling import CachedFunction
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.snapshots import Record, RecordingPickler, record_of
@@ -25,7 +26,6 @@ from zmesh._runtime.values.undoing import SavedContents
 SMALL_BYTES, LARGE_BYTES = 64 << 10, 32 << 20
 ITEMS_MAX = 32  # a large collection of up to this many items, such as a dict of models, is compared item by item
 
-_CACHE = type(functools.cache(len))
 
 Getter = functools.partial[Any]  # of a mapping's `get`, or of a function whose first argument holds the variable
 
@@ -54,7 +54,7 @@ class FunctionState:
                         self._collections.append(holder)
                     elif isinstance(holder, types.FunctionType) and is_user_module(holder.__module__):
                         self._note_imports(holder)
-                    elif type(holder) is _CACHE and is_user_module(holder.__module__):
+                    elif type(holder) is CachedFunction and is_user_module(holder.__module__):
                         self._caches.append(holder)
 
     def _note_imports(self, function: types.FunctionType) -> None:

@@ -35,7 +35,7 @@ _BY_IDENTITY = (
     types.CodeType,
     types.GenericAlias,
     types.UnionType,
-    type(functools.cache(len)),
+    pickling.CachedFunction,
     staticmethod,
     classmethod,
     property,

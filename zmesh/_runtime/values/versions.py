@@ -5,7 +5,6 @@ a class, it advances the version of each variable that has changed since it last
 merging.py compares the versions when a process gets two copies of a class.
 """
 
-import functools
 import os
 import pickle
 import sys
@@ -17,6 +16,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from zmesh._base.digest import blake2b
+from zmesh._base.pickling import CachedFunction
 from zmesh._core.objects.variables import Fingerprint, Variable, Version
 from zmesh._runtime.values import importability, reducers
 from zmesh._runtime.values.code_names import global_names
@@ -27,7 +27,6 @@ UNDEFINED = object()  # the value of a variable that does not exist
 _TABLE = "__zmesh_variables__"  # the key of a table in the globals that a pickle has created
 _AUTHOR = os.urandom(8).hex()  # with a pid, it identifies a process
 _ABSENT = Fingerprint()
-_Cached = type(functools.cache(len))
 
 
 class Scope(NamedTuple):
@@ -89,7 +88,7 @@ class Hasher(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         """Replace a class or function with an outline. It need not be a valid call, because it is never loaded."""
-        if type(value) is _Cached:
+        if type(value) is CachedFunction:
             return tuple, (value.__wrapped__,)
         if isinstance(value, type) and value is not tuple:
             from cloudpickle.cloudpickle import _get_or_create_tracker_id
