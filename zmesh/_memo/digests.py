@@ -160,18 +160,22 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             state = released.format_1_state(type(obj), state)
         super().save_reduce(function, args, state, *rest, obj=obj)
 
+    def _own_key(self, value: Any) -> Any:
+        """Return what a value's `__zmesh_key__` gives, and record the files on which that depends."""
+        self._pass.differing.update((Scheme.FORMAT_2, Scheme.RELEASE_0_3))
+        cache, key = self._pass.cache, ("substitute", id(value))
+        if key not in cache:
+            cache[key] = value, value.__zmesh_key__(RELEASES.get(self._pass.scheme), cache)
+            self._pass.files.update((path, file_stamp(path)) for path in cache.pop("paths", ()))
+            if cache.pop("has_remote_files", False):
+                self._pass.files.update(ALWAYS_CHANGED)
+        return cache[key][1]
+
     def _substitute(self, value: Any) -> Any:
         """Return what to hash in place of a value. For most values that is the value itself."""
         scheme = self._pass.scheme
         if hasattr(type(value), "__zmesh_key__"):
-            self._pass.differing.update((Scheme.FORMAT_2, Scheme.RELEASE_0_3))
-            cache, key = self._pass.cache, ("substitute", id(value))
-            if key not in cache:
-                cache[key] = value, value.__zmesh_key__(RELEASES.get(scheme), cache)
-                self._pass.files.update((path, file_stamp(path)) for path in cache.pop("paths", ()))
-                if cache.pop("has_remote_files", False):
-                    self._pass.files.update(ALWAYS_CHANGED)
-            value = cache[key][1]
+            value = self._own_key(value)
         if isinstance(value, ObjectRef):
             digests = split_digests(text := self._pass.of_ref(value))
             self._pass.note_modified(latest_stamp([text]))

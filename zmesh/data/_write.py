@@ -251,8 +251,13 @@ def _write_all_or_none(
             raise
     if mode == "overwrite":
         folder.check_overwritten(own_files, moved, listed)
-    elif missing := [info.path for info in target_fs.get_file_info(sorted(written - present)) if not info.is_file]:
-        # This is no error, because another program may consume the files as they appear.
+    else:
+        _warn_of_missing(target_fs, root, written, present)
+
+
+def _warn_of_missing(filesystem: fs.FileSystem, root: str, written: set[str], present: set[str]) -> None:
+    """Missing files are no error after an append, because another program may consume them as they appear."""
+    if missing := [info.path for info in filesystem.get_file_info(sorted(written - present)) if not info.is_file]:
         warn(
             "data.missing_output",
             f"{len(missing)} of the {len(written)} files that were appended to {root} are missing, such as "
