@@ -8,6 +8,7 @@ In these places the sender cannot know its receiver, or no version is sent. Thei
 - `pickling.name_or`, and the loader of views in `_parallel/memmaps.py`: a pickle falls back if its reader lacks a name.
 - A chunk of `zmesh.map` is a tuple if it may end early. Earlier workers run it to its end, like a list.
 - `TaskContext.is_earlier_release` of Data keeps its default if the driver has 0.2.0, which does not send it.
+- `ChainFunction.helper_retries` of Data is missing if the driver has 0.4.0 or less; its calls are not shared then.
 - `join` of a collective group's actor returns True if it has `spans_programs`, and None in earlier releases.
 """
 
@@ -60,6 +61,11 @@ def offers(actor: object, method: str) -> bool:
 def lists_packages(reply: dict[str, object]) -> bool:
     """Return whether a member's release includes its distributions in its reply to `zmesh doctor`."""
     return "packages" in reply
+
+
+def reports_network_waits(stats: dict[str, object]) -> bool:
+    """Return whether a host's release includes the workers that wait for data in its statistics."""
+    return "network_waits" in stats
 
 
 def is_this_release(version: str) -> bool:
