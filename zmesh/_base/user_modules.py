@@ -6,11 +6,19 @@ import sys
 from types import FrameType
 
 _ZMESH = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
+_ENVIRONMENT = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
 
 def is_installed(path: str) -> bool:
     """Return whether a file belongs to an installed package, also of another environment."""
     return "/site-packages/" in path or "/dist-packages/" in path
+
+
+def is_in_environment(module: str, path: object) -> bool:
+    """Return whether a module's file comes with this Python environment or with zmesh, so that every host has it."""
+    return isinstance(path, str) and (
+        path.startswith(_ENVIRONMENT) or (module.startswith("zmesh.") and path.startswith(_ZMESH))
+    )
 
 
 def is_user_file(path: str) -> bool:
@@ -20,8 +28,12 @@ def is_user_file(path: str) -> bool:
 
 def is_user_frame(frame: FrameType) -> bool:
     """Return whether a frame runs the program's code. Frozen and generated code has no file, so its module decides."""
-    package = package_of(frame)
-    return not (package in sys.stdlib_module_names or package == "zmesh" or is_installed(frame.f_code.co_filename))
+    return not (is_python_or_zmesh(package_of(frame)) or is_installed(frame.f_code.co_filename))
+
+
+def is_python_or_zmesh(package: str) -> bool:
+    """Return whether a top-level module or package is zmesh, or belongs to the standard library."""
+    return package in sys.stdlib_module_names or package == "zmesh"
 
 
 def package_of(frame: FrameType) -> str:

@@ -24,6 +24,8 @@ from time import sleep
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
+from zmesh._base.user_modules import is_python_or_zmesh
+
 # How long to wait before sending a signal again. Without a delay, free-threaded Python would receive the signal again
 # before its handler has returned.
 RESEND_DELAY_S = 0.001
@@ -246,7 +248,7 @@ def _catches() -> bool:
         if module.startswith(_CATCHING_PACKAGES):
             return True
         is_generated = frame.f_code.co_filename == "<string>"  # such as the constructor of a named tuple
-        if not (is_generated or package in sys.stdlib_module_names or package in ("zmesh", "cloudpickle", "msgpack")):
+        if not (is_generated or is_python_or_zmesh(package) or package in ("cloudpickle", "msgpack")):
             break
     return False
 

@@ -6,10 +6,8 @@ import sys
 import types
 from typing import Any
 
+from zmesh._base.user_modules import is_in_environment
 from zmesh._runtime.values.state import PROCESS
-
-_INSTALLED = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
-_OWN = __file__.rpartition("_runtime")[0]  # the directory of zmesh, which may be outside those prefixes
 
 
 def unimportable() -> tuple[bytes, ...]:
@@ -66,7 +64,7 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
         if issubclass(type(module), types.ModuleType):  # cffi's `lib` passes isinstance() but is not a module
             # Bypass normal attribute access, which would load a lazily imported module.
             attributes = object.__getattribute__(module, "__dict__")
-            if _is_installed(name, attributes.get("__file__")):
+            if is_in_environment(name, attributes.get("__file__")):
                 return True
             own_name = attributes.get("__name__", name)
             # multiprocessing registers the script under a second name. A module's contents are pickled under its own
@@ -79,12 +77,6 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
             if not known[name] and str(attributes.get("__file__")).endswith(".so"):
                 known[name], PROCESS.extensions[name] = True, attributes["__file__"]
     return known[name]
-
-
-def _is_installed(name: str, path: Any) -> bool:
-    return isinstance(path, str) and (
-        path.startswith(_INSTALLED) or (name.startswith("zmesh.") and path.startswith(_OWN))
-    )
 
 
 def _is_found(name: str, attributes: dict[str, Any], known: dict[str, bool]) -> bool:
