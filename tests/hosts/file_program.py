@@ -41,7 +41,7 @@ if __name__ == "__main__":
         import zmesh
         from zmesh._runtime.connect import written_files  # the path that earlier releases have too
 
-        written_files.NAMED_MAX = 100
+        written_files.some.__globals__["NAMED_MAX"] = 100
     for host, resends, *step in json.loads(sys.argv[1]):
         if is_plain or not host:
             time.sleep(0 if is_plain else 0.05)  # the clocks of two hosts cannot order closer events

@@ -115,9 +115,9 @@ def may_use_other_hosts() -> bool:
 
 def announces_files_in(directory: str) -> None:
     """Keep this worker from warning of files that are written below a directory, because the caller does that."""
-    from zmesh._runtime.files.watching import task_accesses
+    from zmesh._runtime.files import worker
 
-    task_accesses.announced.add(directory)
+    worker.announce(directory)
 
 
 def node_variables() -> dict[str, str]:

@@ -9,19 +9,18 @@ from typing import Any
 from zmesh._api.cluster import host_name, members_of, other_python
 from zmesh._api.connection import require_running
 from zmesh._base.log import warn
+from zmesh._base.plural import some
 from zmesh._core.effects import Send
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
-from zmesh._runtime.files import job_copies
-from zmesh._runtime.files.job_copies import lacks as lacks
-from zmesh._runtime.files.returning.jobs import Fetched, fetch_attempt
-from zmesh._runtime.files.sending.jobs import describe_upload as describe_upload
-from zmesh._runtime.files.sending.jobs import fingerprint
-from zmesh._runtime.files.sending.jobs import needs_of as needs_of
-from zmesh._runtime.files.sending.jobs import scripts_of as scripts_of
-from zmesh._runtime.files.sending.jobs import select as select
-from zmesh._runtime.files.sending.jobs import with_layout as with_layout
-from zmesh._runtime.files.sending.selection import files_beside as files_beside
-from zmesh._runtime.files.watching.written_files import some
+from zmesh._runtime.files import jobs
+from zmesh._runtime.files.jobs import Fetched, fetch_attempt, fingerprint
+from zmesh._runtime.files.jobs import describe_upload as describe_upload
+from zmesh._runtime.files.jobs import files_beside as files_beside
+from zmesh._runtime.files.jobs import lacks as lacks
+from zmesh._runtime.files.jobs import needs_of as needs_of
+from zmesh._runtime.files.jobs import scripts_of as scripts_of
+from zmesh._runtime.files.jobs import select as select
+from zmesh._runtime.files.jobs import with_layout as with_layout
 from zmesh._wire import versions
 from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import MeshError
@@ -79,7 +78,7 @@ def should_upload(root: str, command: str) -> bool:
 
 def _check_own_directories(root: str, command: str) -> None:
     """Warn if a job may run in a host's own directory whose files are older than those here."""
-    answers = _ask_hosts(job_copies.outdated, root, needs_of(command), *fingerprint(root, command))
+    answers = _ask_hosts(jobs.outdated, root, needs_of(command), *fingerprint(root, command))
     if by_host := {host_name(member): names for member, names in answers if names}:
         warn(
             "jobs.omitted_files",
@@ -104,7 +103,7 @@ def shared_paths(root: str, shared: str) -> list[str]:
 
 def create(job_id: str, attempt: int, package: bytes, root: str) -> str:
     """In a job's runner, unpack its files and return their directory. The node keeps its host until they return."""
-    copy, session = job_copies.create(job_id, attempt, package, root), require_running()
+    copy, session = jobs.create(job_id, attempt, package, root), require_running()
     with session.reactor.turn():
         session.core.effects.append(
             Send(session.core.node, CopyReport(CopyEvent.JOB_STARTED, "", os.fsencode(copy), b""))
@@ -133,7 +132,7 @@ def fetch(
     Returns:
         None if no live host has a copy of the job or its tasks.
     """
-    answers = _ask_hosts(job_copies.find_all, job_id)
+    answers = _ask_hosts(jobs.find_all, job_id)
 
     def rows(kind: int) -> list[Any]:
         listed = [(*copy, (one["node"], host_name(one))) for one, own in answers if own for copy in own[kind]]
@@ -166,6 +165,4 @@ def _silent_hosts(answers: Sequence[tuple[dict[str, Any], Any]]) -> set[str]:
 
 def remove(job_id: str) -> list[str]:
     """Delete the copies of all attempts of a job. Return the names of the running hosts that may still have one."""
-    return [
-        host_name(one) for one, is_gone in _ask_hosts(job_copies.remove, job_id) if not is_gone and _takes_jobs(one)
-    ]
+    return [host_name(one) for one, is_gone in _ask_hosts(jobs.remove, job_id) if not is_gone and _takes_jobs(one)]

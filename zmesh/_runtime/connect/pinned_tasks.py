@@ -7,8 +7,7 @@ from typing import Any
 
 from zmesh._base.tracebacks import ended_by_ctrl_c
 from zmesh._core.shapes import host_of
-from zmesh._runtime.files.returning.tasks import DISCONNECTED
-from zmesh._runtime.files.sending.originals import Originals
+from zmesh._runtime.files.tasks import DISCONNECTED, Originals
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._wire import versions

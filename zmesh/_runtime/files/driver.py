@@ -12,8 +12,8 @@ from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import CopyEvent
 
 if TYPE_CHECKING:
-    from zmesh._runtime.files.returning.tasks import Tasks
     from zmesh._runtime.files.sending.sent import SentDirectories
+    from zmesh._runtime.files.tasks import Tasks
 
 
 class DriverFiles:

@@ -8,11 +8,11 @@ from time import monotonic
 from typing import Any
 
 from zmesh._base.log import warn
+from zmesh._base.plural import some
 from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.files.host_tasks import Leftovers
 from zmesh._runtime.files.returning.fetching import BRIEF_TIMEOUT_S
-from zmesh._runtime.files.returning.tasks import Tasks
-from zmesh._runtime.files.watching.written_files import some
+from zmesh._runtime.files.tasks import Tasks
 from zmesh.exceptions import MeshError
 
 

@@ -9,12 +9,19 @@ from zmesh._options.archives import File
 from zmesh._options.environments import Package
 from zmesh._options.limits import is_text
 from zmesh._runtime.files.sending.revisions import Revisions
-from zmesh._runtime.files.sending.sent import SentDirectories
+from zmesh._runtime.files.sending.sent import SentDirectories as SentDirectories
 from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.share.settings import Share
 
 # Once the revisions in use take this much space, new actors get the files of their class's first one.
 PACKAGES_BYTES_MAX = 256 << 20
+
+
+def paths_to_send(names: list[str], root: str) -> list[str]:
+    """See `local_packages.paths_to_send`, which few programs need."""
+    from zmesh._runtime.files.sending import local_packages
+
+    return local_packages.paths_to_send(names, root)
 
 
 class Sender:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from zmesh._runtime.files.sending.originals import Originals
+from zmesh._runtime.files.sending.originals import Originals as Originals
 from zmesh._wire.ids import NodeID
 
 DISCONNECTED = "that host is no longer connected"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._base.files import aws
 from zmesh._base.log import warn
+from zmesh._base.plural import some
 from zmesh._options import archives
 from zmesh._runtime.files import copies, missing
 from zmesh._runtime.files import layout as layouts
@@ -33,6 +34,18 @@ _FOR_ANY_DRIVER = (
     CopyEvent.SUFFIXES_READ,
     CopyEvent.LISTED,
 )
+
+
+def preload() -> None:
+    """In a fork server, import what each worker of another host's program needs."""
+    from zmesh._runtime.files.watching import task_accesses  # noqa: F401
+
+
+def announce(directory: str) -> None:
+    """Keep this worker from warning of files that are written below a directory."""
+    from zmesh._runtime.files.watching import task_accesses
+
+    task_accesses.announced.add(directory)
 
 
 class WorkerFiles:
@@ -223,8 +236,6 @@ class WorkerFiles:
 
         def update(path: str) -> None:
             if moved := copies.update(path, unpacked, root, layout._replace(directories=directories), link=link):
-                from zmesh._runtime.files.watching.written_files import some
-
                 warn(
                     "files.conflict",
                     f"tasks on {host} wrote {some(old for old, _ in moved)}, but the program has changed that or a "
@@ -267,6 +278,11 @@ class WorkerFiles:
         copy = self.cache.get(name, build)
         self._watcher.shared_links |= {f"{copy}/{link}" for link in links}
         return copy
+
+    def launcher_copy(self, digest: str, oid: bytes) -> str:
+        """Return the copy of a package that all jobs share."""
+        package = self.unpacked(digest, oid)
+        return self.cache.get(f"{WORK}{digest}-launcher", lambda path: copy_tree(package, path))
 
     def _revision(self, digest: str, contents: Any, encoded_layout: bytes | None) -> str:
         """Return the unpacked files of the program. They stay until the next call. `contents` is an ID, or layers."""

@@ -24,6 +24,7 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
 from zmesh._runtime.autoscaling.pool_commands import run_for_pool
 from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
+from zmesh._runtime.files.node import has_job_files, has_task_files
 from zmesh._runtime.host import addresses, capacity, conda, descriptors, machine, packages, trace
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock, open_pidfd
@@ -74,18 +75,6 @@ UNKNOWN_MAX = 256  # at most this many distinct unknown message types are logged
 # for the heartbeats missed during the stall.
 LAG_S = 0.25
 POLL_INTERVAL_S = 0.01  # while work never runs out, descriptors are polled at this interval
-
-
-def _has_job_files(copy: bytes) -> bool:
-    from zmesh._runtime.files import job_copies
-
-    return job_copies.awaits_fetch(os.fsdecode(copy))
-
-
-def _has_task_files(copy: bytes) -> bool:
-    from zmesh._runtime.files import copies  # most nodes never need it
-
-    return copies.holds_data(os.fsdecode(copy))
 
 
 class Node:
@@ -184,8 +173,8 @@ class Node:
             release=self._segments.release,
             segment_state=self._segments.accounting.state,
             has_segments=lambda peer: bool(self._segments.segments_of(peer)),
-            has_task_files=_has_task_files,
-            has_job_files=_has_job_files,
+            has_task_files=has_task_files,
+            has_job_files=has_job_files,
             address=lambda: self._mesh.address if self._mesh is not None and not self._mesh.guest else None,
             announce=self._announce,
             members=lambda: self._mesh.describe(monotonic()) if self._mesh is not None else [],

@@ -2,7 +2,7 @@
 
 A directory is packed again only if its files have changed. Identical content is stored once, as a single object. The
 driver keeps that object until exit, because workers that start later need it too. The program's own directory changes
-more often; see _runtime/files/sending/sender.py.
+more often; see _runtime/files/sender.py.
 """
 
 import contextlib
@@ -23,8 +23,7 @@ from zmesh.exceptions import StoreFullError
 if TYPE_CHECKING:
     from zmesh._options.archives import File
     from zmesh._options.environments import Package
-    from zmesh._runtime.files.sending.sender import Sender
-    from zmesh._runtime.files.sending.sent import SentDirectories
+    from zmesh._runtime.files.sender import Sender, SentDirectories
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.share.settings import Share
 
@@ -156,7 +155,7 @@ class Environments:
 
     def _uv_project(self, lock_path: str, *, has_working_dir: bool) -> dict[str, Any]:
         from zmesh._options import archives, uv_projects
-        from zmesh._runtime.files.sending.local_packages import paths_to_send
+        from zmesh._runtime.files.sender import paths_to_send
 
         requirements, local_names = uv_projects.read(lock_path)
         root = "" if has_working_dir else program_root()
@@ -244,7 +243,7 @@ class Environments:
 
     def _files(self) -> "Sender":
         """The caller must hold `_packing`."""
-        from zmesh._runtime.files.sending.sender import Sender
+        from zmesh._runtime.files.sender import Sender
 
         self._sender = self._sender or Sender(self._store, self._reads_layers, self._revisions_in_use)
         return self._sender

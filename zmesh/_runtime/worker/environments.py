@@ -17,9 +17,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._options import environments as envs
 from zmesh._options import job_directories
-from zmesh._runtime.files.cache import copy_tree
-from zmesh._runtime.files.copies import WORK
-from zmesh._runtime.files.worker import WorkerFiles
+from zmesh._runtime.files.worker import WorkerFiles, preload
 from zmesh._runtime.program import package_versions, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
 from zmesh._runtime.share import settings as share_settings
@@ -34,9 +32,9 @@ RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for
 def prepare_for_other_hosts() -> None:
     """In a fork server, do once what each worker of another host's program would otherwise repeat at its start."""
     from zmesh._options.variables import describes_host
-    from zmesh._runtime.files.watching import task_accesses  # noqa: F401
     from zmesh._runtime.host import packages
 
+    preload()
     describes_host("")  # compiles a pattern
     packages.installed()
 
@@ -185,8 +183,7 @@ class Environment:
 
         All jobs use the same copy, so they share any packages that the command installs in that directory.
         """
-        package = self.files.unpacked(digest, oid)
-        return self._cache.get(f"{WORK}{digest}-launcher", lambda path: copy_tree(package, path))
+        return self.files.launcher_copy(digest, oid)
 
 
 def _job_directory(description: Mapping[str, Any]) -> str:

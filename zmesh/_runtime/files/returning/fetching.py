@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Any
 
 from zmesh._base.log import warn
+from zmesh._base.plural import some
 from zmesh._base.status_line import StatusLine
 from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.files import host_tasks, related
@@ -19,10 +20,10 @@ from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.returning.downloads import Downloads, Version
 from zmesh._runtime.files.returning.merge import Merge
 from zmesh._runtime.files.returning.report import report_merge, report_replaced
-from zmesh._runtime.files.returning.tasks import DISCONNECTED, Tasks
 from zmesh._runtime.files.returning.write_order import Copy, missed_by_tasks, order_against_program, reads_of
+from zmesh._runtime.files.tasks import DISCONNECTED, Tasks
 from zmesh._runtime.files.watching import program_accesses
-from zmesh._runtime.files.watching.written_files import Host, some, warn_read_too_early
+from zmesh._runtime.files.watching.written_files import Host, warn_read_too_early
 from zmesh._wire.ids import NodeID
 from zmesh._wire.versions import READ_REPORTS, supports
 from zmesh.exceptions import MeshError

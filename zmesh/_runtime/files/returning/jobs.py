@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple
 
+from zmesh._base.plural import some
 from zmesh._runtime.files import copies
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.returning import fetching, merge, outputs
-from zmesh._runtime.files.returning.tasks import Tasks
 from zmesh._runtime.files.returning.write_order import Copy
-from zmesh._runtime.files.watching.written_files import Host, some
+from zmesh._runtime.files.tasks import Tasks
+from zmesh._runtime.files.watching.written_files import Host
 from zmesh._runtime.program.files import is_below
 
 Member = tuple[str, str]  # (hexadecimal node ID, host name)

@@ -4,12 +4,12 @@ import os
 from collections.abc import Iterable, Sequence
 
 from zmesh._base.log import Log, warn
+from zmesh._base.plural import some
 from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.files import copies, related
 from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.returning.conflicts import is_database
 from zmesh._runtime.files.returning.downloads import Version
-from zmesh._runtime.files.watching.written_files import some
 
 _log = Log("zmesh.files")
 

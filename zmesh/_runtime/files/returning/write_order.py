@@ -8,13 +8,14 @@ from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
+from zmesh._base.plural import some
 from zmesh._runtime.files import host_tasks
 from zmesh._runtime.files.copies import TICK_NS, Kind
 from zmesh._runtime.files.returning.downloads import Version
-from zmesh._runtime.files.returning.tasks import Tasks
+from zmesh._runtime.files.tasks import Tasks
 from zmesh._runtime.files.watching import listings, program_accesses
 from zmesh._runtime.files.watching.program_accesses import Moment
-from zmesh._runtime.files.watching.written_files import Host, some, warn_read_too_early
+from zmesh._runtime.files.watching.written_files import Host, warn_read_too_early
 from zmesh._wire.ids import NodeID
 from zmesh.exceptions import MeshError
 

@@ -10,14 +10,13 @@ from pathlib import Path
 
 from zmesh._base import stamps
 from zmesh._base.log import warn
-from zmesh._base.plural import plural
+from zmesh._base.plural import plural, some
 from zmesh._options import archives
 from zmesh._options.ignore_files import Exclusions
 from zmesh._runtime.files import copies, job_copies, layout
 from zmesh._runtime.files.returning import outputs
 from zmesh._runtime.files.sending import selection as selections
 from zmesh._runtime.files.sending import sent
-from zmesh._runtime.files.watching.written_files import some
 
 
 def scripts_of(command: str) -> list[str]:

@@ -11,8 +11,8 @@ from collections import deque
 
 from zmesh._base import stamps
 from zmesh._base.log import warn
+from zmesh._base.plural import some
 from zmesh._core import effects as fx
-from zmesh._runtime.files.watching.written_files import some
 from zmesh._runtime.program.package_versions import VersionWarnings
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CopyEvent

@@ -12,23 +12,16 @@ from time import time_ns
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
+from zmesh._base.plural import some
 from zmesh._core import effects as fx
 from zmesh._wire import versions
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
 
-NAMED_MAX = 3  # how many files a message names
 TIMES_MAX = 200_000  # how many written files of each host are remembered
 WORKERS_MAX = 1000  # how many workers of each host are remembered. One that is killed never reports its last check
 LISTINGS_MAX = 100  # how many patterns of each host are compared with the files of the others
 FIRST_WRITES_MAX = 8  # how many of the files that workers have reported are compared with each miss of the program
-
-
-def some(names: Iterable[str]) -> str:
-    """Join the first few of these names for a message."""
-    ordered = sorted(set(names))
-    more = f" and {len(ordered) - NAMED_MAX:,} more" if len(ordered) > NAMED_MAX else ""
-    return ", ".join(ordered[:NAMED_MAX]) + more
 
 
 def warn_read_too_early(reader: str, names: Iterable[str], hosts: Iterable[str]) -> None:
