@@ -217,6 +217,11 @@ def clustered_events():
     return lambda number: len(events) if not 60 <= number < 90 else events.append(number) or -len(events)
 
 
+def clustered_numbers():
+    numbers = iter(range(1, 1000))
+    return lambda number: next(numbers) if 60 <= number < 90 else 0
+
+
 def growing_holder():
     state = {"seen": set()}
     return lambda number: state["seen"].add(str(number % 100) * 70_000) or len(state["seen"])
@@ -228,7 +233,16 @@ def large_histogram():
 
 
 @pytest.mark.parametrize(
-    "create", [first_of_its_kind, random_draws, rare_events, clustered_events, growing_holder, large_histogram]
+    "create",
+    [
+        first_of_its_kind,
+        random_draws,
+        rare_events,
+        clustered_events,
+        clustered_numbers,
+        growing_holder,
+        large_histogram,
+    ],
 )
 def test_a_function_with_state_has_its_serial_result(table, create):
     function = create()

@@ -3,6 +3,7 @@
 To try other seeds: `ZMESH_SEEDS=100:2000 pytest tests/data/test_shared_calls.py -m ''`.
 """
 
+import array
 import contextlib
 import itertools
 import math
@@ -233,8 +234,26 @@ def test_a_change_that_is_made_ahead_of_its_turn_is_undone():
 
 
 @pytest.mark.usefixtures("two_cpus", "last_offer_first")
+@pytest.mark.parametrize(
+    ("create", "change"),
+    [
+        (lambda: random.Random(0), lambda generator: generator.random()),
+        (lambda: np.random.default_rng(0), lambda generator: generator.random()),
+        (lambda: np.random.RandomState(0), lambda generator: generator.normal()),
+        (lambda: np.zeros(3), lambda counts: np.add.at(counts, 0, 1) or counts[0]),
+        (lambda: np.zeros(100_000), lambda counts: np.add.at(counts, 0, 1) or counts[0]),
+        (lambda: set(range(100_000)), lambda seen: seen.add(len(seen)) or len(seen)),
+    ],
+)
+def test_changes_of_generators_arrays_and_large_collections_are_undone(create, change):
+    state, serial = create(), create()
+    rows = data.range(40, override_num_blocks=1).map(lambda row: {"x": float(row["id"] >= 10 and change(state))})
+    assert [row["x"] for row in rows.take_all()] == [float(number >= 10 and change(serial)) for number in range(40)]
+
+
+@pytest.mark.usefixtures("two_cpus", "last_offer_first")
 def test_it_is_an_error_if_it_cannot_be_undone():
-    generator = random.Random(0)
-    rows = data.range(100, override_num_blocks=1).map(lambda row: {"x": row["id"] >= 10 and generator.random() > 0})
+    numbers = array.array("i")
+    rows = data.range(100, override_num_blocks=1).map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row)
     with pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1"):
         rows.take_all()

@@ -91,11 +91,17 @@ class FunctionState:
                 return True
         return any(variable.has_changed() for variable in self._variables)
 
+    @property
+    def has_iterator(self) -> bool:
+        """Whether a variable is an iterator, whose steps cannot be undone."""
+        return any(hasattr(type(variable.value), "__next__") for variable in self._variables)
+
     def prepare_undo(self) -> Callable[[], bool]:
-        """Return a function that undoes later changes of small variables, and returns whether that has undone all."""
+        """Return a function that undoes later changes of the variables, and returns whether that has undone all."""
         had_changed = self.has_changed(quickly=True)
         small = (variable.value for variable in self._variables if variable.record is not None)
-        saved = SavedContents({id(one.holder): one.holder for one in self._variables}.values(), small)
+        holders = {id(variable.holder): variable.holder for variable in self._variables}
+        saved = SavedContents([*holders.values(), *(value for value, _ in self._large)], small)
 
         def undo() -> bool:
             saved.restore()

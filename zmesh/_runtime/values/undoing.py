@@ -1,10 +1,13 @@
 """Saves the contents of containers, so that changes to them can be undone in place."""
 
 import contextlib
+import functools
 import operator
+import random
+import sys
 import types
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from zmesh._base.user_modules import is_user_module
@@ -12,7 +15,7 @@ from zmesh._runtime.values.snapshots import is_constant
 
 
 class SavedContents:
-    """Shallow copies of dicts, lists, sets, deques and closure cells. Other changes cannot be undone.
+    """Shallow copies of collections, closure cells, arrays and random generators. Other changes cannot be undone.
 
     Args:
         containers: These are saved alone.
@@ -29,13 +32,33 @@ class SavedContents:
                 pending += contents
                 pending += [vars(value)] if _is_users_instance(value) else []
         self._saved |= {id(container): (container, _contents_of(container)) for container in containers}
+        self._setters = [*filter(None, (_state_setter(value) for value, _ in self._saved.values()))]
 
     def restore(self) -> None:
         """Give each container the contents that it had."""
+        for set_state in self._setters:
+            set_state()
         for container, contents in self._saved.values():
             current = _contents_of(container)
             if len(current) != len(contents) or any(map(operator.is_not, current, contents)):
                 _replace_contents(container, contents)
+
+
+def _state_setter(value: Any) -> Callable[[], object] | None:
+    """Return a function that gives an array or a random generator its present state again."""
+    if type(value) is random.Random:
+        return functools.partial(value.setstate, value.getstate())
+    if type(value) is bytearray:
+        return functools.partial(operator.setitem, value, slice(None), bytes(value))
+    if type(value).__module__.partition(".")[0] != "numpy":
+        return None
+    if type(value) is sys.modules["numpy"].ndarray and value.flags.writeable:
+        return functools.partial(operator.setitem, value, ..., value.copy())
+    if type(value).__name__ == "RandomState":
+        return functools.partial(value.set_state, value.get_state(legacy=False))
+    if type(value).__name__ == "Generator":
+        return functools.partial(setattr, value.bit_generator, "state", value.bit_generator.state)
+    return None
 
 
 def _is_users_instance(value: Any) -> bool:

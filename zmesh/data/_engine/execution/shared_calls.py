@@ -342,7 +342,7 @@ class Sharer:
 
     def _take_back(self, offers: deque[_Offer]) -> _Offer | None:
         """Return the first offer that no helper has, unless its calls would exceed the limit on concurrency."""
-        for offer in offers:
+        for offer in itertools.islice(offers, 1 if self._memory.state.has_iterator else None):
             if offer.ref is not None:
                 if self._helpers().take_back(offer.ref):
                     return offer
