@@ -95,15 +95,15 @@ class Group:
         """Connect as the ranks of Train do: through a private file and loopback on one node, otherwise over TCP."""
         from torch import distributed
 
-        this_node, *others = cluster.nodes()
+        nearest, *others = cluster.nodes()  # this process's node, unless that is a remote client's
         timeout = timedelta(seconds=self._timeout_s)
         store: Any = None
-        if len(set(self._exchange("node", this_node["NodeID"]))) == 1:
+        if len(set(self._exchange("node", get_runtime_context().get_node_id()))) == 1:
             address = network.LOOPBACK
             store = distributed.FileStore(self._store_path())
         else:
-            peers = [node["NodeManagerAddress"] for node in others if node["Alive"]]
-            address = network.local_address(this_node["NodeManagerAddress"], peers)
+            peers = [node["NodeManagerAddress"] for node in (*others, nearest) if node["Alive"]]
+            address = network.local_address(nearest["NodeManagerAddress"], peers)
             store = None if self.rank else network.start_store_server(address, 0)
             host, port = self._exchange("store", None if self.rank else (address, store.port))[0]
             if self.rank:
