@@ -6,13 +6,16 @@ import re
 import select
 import signal
 import termios
+import warnings
 
 
 class Window:
     """A terminal in which a program runs."""
 
     def __init__(self, *command: str) -> None:
-        self.pid, self.terminal = pty.fork()
+        with warnings.catch_warnings():  # an earlier test may have started JAX's threads; the child only calls exec
+            warnings.filterwarnings("ignore", r"os.fork\(\) was called", RuntimeWarning)
+            self.pid, self.terminal = pty.fork()
         if not self.pid:
             termios.tcsetwinsize(0, (24, 80))
             signal.signal(signal.SIGHUP, signal.SIG_DFL)  # also if the tests run under nohup
