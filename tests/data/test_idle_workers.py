@@ -218,8 +218,8 @@ def clustered_events():
 
 
 def clustered_numbers():
-    numbers = iter(range(1, 1000))
-    return lambda number: next(numbers) if 60 <= number < 90 else 0
+    state = {"numbers": iter(range(1, 1000))}
+    return lambda number: next(state["numbers"]) if 60 <= number < 90 else 0
 
 
 def growing_holder():

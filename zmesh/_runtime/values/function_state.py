@@ -10,6 +10,8 @@ variables.
 
 import functools
 import gc
+import io
+import itertools
 import sys
 import types
 from collections import deque
@@ -37,6 +39,7 @@ class FunctionState:
         self._variables: list[_Variable] = []
         self._large: list[tuple[Any, Record]] = []
         self.check_s = 0.0  # how long it takes to compare those
+        self.has_iterator = False  # whether a variable is or holds an iterator, whose steps cannot be undone
         self._visited: dict[int, Any] = {}
         self._collections: list[Any] = []  # not yet watched
         self._caches: list[Any] = []  # the program's cached functions that have no entry yet
@@ -46,6 +49,7 @@ class FunctionState:
     def _watch(self, pending: list[Getter]) -> None:
         while pending or (pending := self._imported_variables()):
             self._variables.append(variable := _Variable(pending.pop()))
+            self.has_iterator |= any(map(_is_iterator, [variable.value, *_parts_of(variable.value)]))
             for holder in [variable.value] if variable.record is None else variable.record.identities:
                 if id(holder) not in self._visited:
                     self._visited[id(holder)] = holder
@@ -90,11 +94,6 @@ class FunctionState:
             if (record := record_of(value, before.size, _LargePickler)) is None or record.parts != before.parts:
                 return True
         return any(variable.has_changed() for variable in self._variables)
-
-    @property
-    def has_iterator(self) -> bool:
-        """Whether a variable is an iterator, whose steps cannot be undone."""
-        return any(hasattr(type(variable.value), "__next__") for variable in self._variables)
 
     def prepare_undo(self) -> Callable[[], bool]:
         """Return a function that undoes later changes of the variables, and returns whether that has undone all."""
@@ -159,6 +158,18 @@ def _is_collection(value: Any) -> bool:
     if type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
         return bool(value.flags.writeable)
     return isinstance(value, dict | list | set | deque | bytearray) and len(value) > ITEMS_MAX
+
+
+def _is_iterator(value: Any) -> bool:
+    return hasattr(type(value), "__next__") and not issubclass(type(value), io.IOBase)
+
+
+def _parts_of(value: Any) -> list[Any]:
+    """Return the first items of a collection, or attributes of an instance of the program's classes."""
+    if type(value).__dictoffset__ and is_user_module(type(value).__module__):
+        value = vars(value)
+    items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else ()
+    return [*itertools.islice(items, ITEMS_MAX)]
 
 
 def _entries_of(cache: Any) -> list[Any]:
