@@ -87,10 +87,14 @@ class Conflicts:
                 reasons += self._of_neighbors(name, files, keeps_names)
         return next(filter(None, reasons), "")
 
+    def is_left_open(self, name: str) -> bool:
+        """Return whether the program is exiting with a file still open."""
+        return is_exiting() and self._is_open(name)
+
     def is_database_left_open(self, name: str, group: Sequence[Version]) -> bool:
         """Return whether a group only updates a database that the program has left open at exit, as it was sent."""
         path = os.path.join(os.path.realpath(self._root), name)
-        if not (is_exiting() and self._has_all_versions and self._is_open(name)) or path in self._written_by_others:
+        if not (self._has_all_versions and self.is_left_open(name)) or path in self._written_by_others:
             return False
         local = {name + suffix: copies.digest_of(path + suffix) for suffix in ("", wal.LOG)}
         sent = {(one.change.name, one.change.sent) for one in group if one.change.name != name + wal.INDEX}

@@ -118,7 +118,7 @@ class Merge:
 
     def _update_open_database(self, files: dict[str, list[Version]]) -> dict[str, list[Version]]:
         """Update a database that the program has left open, unless a related file conflicts. Return the other files."""
-        for name in files:
+        for name in filter(self._conflicts.is_left_open, files):
             own = [other for other in files if other == name or name in related.main_files(other, "-")]
             others = {other: versions for other, versions in files.items() if other not in own}
             if (
