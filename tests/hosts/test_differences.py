@@ -1,6 +1,7 @@
 """A program is told when a task uses a variable or a file that differs on its host, and only then."""
 
 import pathlib
+import signal
 
 import pytest
 
@@ -113,7 +114,8 @@ glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.w
         ("list(pathlib.Path().rglob('a'))", ".cache/a"),
         ("os.system('cat ignored.csv 2>/dev/null')", "ignored.csv"),
         ("os.listdir()", "ignored.csv"),
-        ("save('own.csv'), os.listdir(), open('own.csv').close()", "ignored.csv"),
+        ("save('a.csv'), save('b.csv'), os.listdir(), open('a.csv').close(), open('b.csv').close()", "ignored.csv"),
+        ("save('labels.json'), os.listdir(), open('labels.json').close()", "ignored.csv"),
         ("glob.glob(os.path.expanduser('~/inputs/*'))", "inputs/a"),
         ("glob.glob('../inputs/*')", "/tmp/inputs/a"),
         ("os.path.exists('.cache/a')", ".cache/a"),
@@ -136,10 +138,26 @@ def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, na
 
 @pytest.mark.parametrize("built", ["a.o", pytest.param("a.csv", marks=pytest.mark.expects_warnings("files.not_sent"))])
 def test_a_listing_lacks_only_files_of_the_kind_that_the_task_reads(cluster, built):
-    files = {".gitignore": "*.log\nbuild/", "notes.log": "", f"build/{built}": "", "a.csv": ""}
+    files = {".gitignore": "*.log\nbuild/", "notes.log": "", f"build/{built}": "", "a.csv": "", "b.csv": ""}
     err = Project(cluster, files).run(in_task("[open(name).close() for name in os.listdir() if name[-4:] == '.csv']"))
     assert err == "" if built == "a.o" else "/build. " in err.partition("did not find")[2]
     assert "notes.log" not in err
+
+
+@pytest.mark.expects_warnings("files.not_sent")
+def test_a_task_that_waits_for_an_unsent_file_to_be_listed_is_explained(cluster):
+    project = Project(cluster, {".gitignore": "*.csv", "ignored.csv": ""})
+    with project.start(in_task("while 'ignored.csv' not in os.listdir(): time.sleep(0.1)")) as process:
+        line = next(line for line in process.stderr if "not_sent" in line)
+        process.send_signal(signal.SIGINT)
+        process.communicate(timeout=120)
+    assert "ignored.csv" in line
+
+
+@pytest.mark.expects_warnings("files.not_sent")
+def test_an_error_that_follows_a_search_for_an_unsent_folder_names_it(cluster):
+    project = Project(cluster, {".gitignore": "model/", "model/weights": ""})
+    assert "had looked for model" in project.run(in_task("os.path.isdir('model') or {}['hub']"), 1)
 
 
 def test_a_traceback_that_python_prints_is_no_search_for_the_script(cluster):

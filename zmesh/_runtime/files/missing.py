@@ -71,11 +71,6 @@ def looked_for(path: str) -> None:
         _missed[:] = [path]
 
 
-def forget_lookups() -> None:
-    """Record that a task has ended, so that its missing paths do not explain the errors of another."""
-    _missed.clear()
-
-
 def _was_left_out(path: str) -> bool:
     if place is None or not (place.omitted and place.copy and is_below(path, place.copy)):
         return False

@@ -111,7 +111,7 @@ def lacked_by(listing: Listing, directory: str, suffixes: Collection[str] = ()) 
     """Return the first paths below a directory of this host that another host's listing lacks.
 
     Args:
-        suffixes: Those of the listed files that the task went on to read. As in `OtherReads`, it wanted no others.
+        suffixes: Those of which the task went on to read several files. As in `OtherReads`, it wanted no others.
     """
     if stamps.matches(listing.stamp, stamps.read(directory)):
         return []

@@ -12,7 +12,7 @@ import os
 import re
 import stat
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from time import time_ns
 from types import FrameType
@@ -42,6 +42,8 @@ PENDING_MAX = 100  # how many written paths are remembered until a task ends
 APPENDED_MAX = 100_000  # how many paths in copies are remembered, to avoid repeated reports
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
+LISTING_DELAY_S = 10.0  # likewise for a listing without a pattern
+READS_MIN = 2  # of listed files with one suffix, to show what a listing was made for; one may be a configuration
 _TEMPORARY = ("/tmp", "/var/tmp", "/run", "/dev")  # what tasks write there is not meant to last
 _USES = CopyEvent.APPENDED, CopyEvent.READ, CopyEvent.WROTE, CopyEvent.REREAD
 
@@ -66,6 +68,7 @@ class TaskAccesses(Lookups):
         self._watcher = watcher
         self._pid = os.getpid()
         self._unsent: deque[tuple[CopyEvent, str, str]] = deque()
+        self._sending = threading.RLock()  # keeps the reports in order
         self._pending: dict[str, int] = {}  # {path that may be written: since when}
         self._directories: set[str] = set()  # those in which a write has been reported
         self._searched: set[str] = set()  # those that tasks have created, in which compiled code may have written
@@ -78,7 +81,7 @@ class TaskAccesses(Lookups):
         self._uses: dict[CopyEvent, dict[str, str]] = {event: {} for event in _USES}  # unreported: {path: its copy}
         self._reads, self._rereads = self._uses[CopyEvent.READ], self._uses[CopyEvent.REREAD]
         self._appended: set[str] = set()
-        # The listings without a pattern that running tasks have made, with the suffixes that they have read since.
+        # The listings without a pattern that running tasks have made, with the files that they have read since.
         self._open_listings: dict[str, tuple[str, listings.Listing, set[str]]] = {}
         self._removals = 0  # how many deleted paths have been checked
         self._write_checks = 0  # how often the end of a task has looked for the first write in a copy
@@ -100,9 +103,7 @@ class TaskAccesses(Lookups):
         if os.getpid() == self._pid:
             self._unsent.append((event, path, detail))
             self.has_news = True
-            timer = threading.Timer(DELAY_S, self._send)
-            timer.daemon = True
-            timer.start()
+            _call_later(DELAY_S, self._send)
 
     def check(self) -> None:
         """Report the files that are still there now that a task has ended, and all else that is queued. Thread-safe."""
@@ -111,7 +112,6 @@ class TaskAccesses(Lookups):
         self._report_listings()
         self._report_missing()
         self._report_uses()
-        missing.forget_lookups()
         self.forget()
         self._current.clear()
         pending, self._pending = self._pending, {}
@@ -126,7 +126,7 @@ class TaskAccesses(Lookups):
         self._send()
 
     def _send(self) -> None:
-        with contextlib.suppress(IndexError):
+        with self._sending, contextlib.suppress(IndexError):
             while True:
                 self._watcher.report(*self._unsent.popleft())
 
@@ -155,7 +155,7 @@ class TaskAccesses(Lookups):
         if self._watcher.foreign:
             self._check_foreign([path])
         if self._open_listings and (listed := self._open_listings.get(os.path.dirname(path))) and exists:
-            listed[2].add(os.path.splitext(path)[1])
+            listed[2].add(path)
         if path[-3:] != ".py" and path not in self._reads:
             sent_ns = (self._sent[copy][1] if copy in self._current else self._sent_paths(copy)).get(path)
             is_written = exists and (sent_ns is None or os.lstat(path).st_mtime_ns != sent_ns)
@@ -278,17 +278,21 @@ class TaskAccesses(Lookups):
                 inside = (path for path in self._sent_paths(self.root_of(directory)) if is_below(path, directory))
                 deleted = [os.path.relpath(path, directory) for path in inside if not os.path.lexists(path)]
                 listing.names.extend(deleted)
-                if pattern == "*" and os.getpid() == self._pid:  # what it was made for shows later
+                if pattern == "*" and os.getpid() == self._pid and directory not in self._open_listings:
                     self._open_listings[directory], self.has_news = (original, listing, set()), True
+                    _call_later(LISTING_DELAY_S, self._report_listings)  # what it was made for shows later
                 else:
                     self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
 
     def _report_listings(self) -> None:
         with contextlib.suppress(KeyError):
             while True:
-                _, (original, listing, suffixes) = self._open_listings.popitem()
-                self._unsent.append((CopyEvent.SUFFIXES_READ, original, json.dumps([*suffixes])))
+                _, (original, listing, paths) = self._open_listings.popitem()
+                counts = Counter(os.path.splitext(path)[1] for path in paths.copy())
+                suffixes = [suffix for suffix, count in counts.items() if count >= READS_MIN]
+                self._unsent.append((CopyEvent.SUFFIXES_READ, original, json.dumps(suffixes)))
                 self._unsent.append((CopyEvent.LISTED, original, json.dumps(listing)))
+        self._send()
 
     def _sent_paths(self, copy: str) -> dict[str, int]:
         """Return all that was sent to a copy. If any of it is missing, a task has deleted it."""
@@ -386,6 +390,12 @@ class TaskAccesses(Lookups):
             text = "\n".join([line, *scripts.values()])
             shell_variables.check_command(text, command.env)
             self.on_command(text)
+
+
+def _call_later(seconds: float, function: Callable[[], None]) -> None:
+    timer = threading.Timer(seconds, function)
+    timer.daemon = True
+    timer.start()
 
 
 def _temporary_directory() -> str:
