@@ -564,6 +564,23 @@ for text in "abc":
 
 
 @pytest.mark.expects_warnings("files.edited")
+@pytest.mark.parametrize("journal", ["delete", "wal"])
+def test_rows_that_are_committed_between_calls_get_a_warning(cluster, journal):
+    code = f"""
+import contextlib, sqlite3
+def count():
+    with contextlib.closing(sqlite3.connect("a.db")) as own:
+        return own.execute("select count(*) from rows").fetchone()
+db, task = sqlite3.connect("a.db"), on(1, count)
+db.executescript("pragma journal_mode={journal}; create table rows(number)")
+for _ in range(2):
+    db.executescript("insert into rows values (1)")
+    zmesh.get(task.remote())
+"""
+    assert "changed here between calls" in Project(cluster).run(code)
+
+
+@pytest.mark.expects_warnings("files.edited")
 def test_a_file_that_is_edited_between_calls_of_a_pool_gets_a_warning(cluster):
     code = """
 with zmesh.Executor(1, options={"resources": {"h1": 0.01}}) as executor:

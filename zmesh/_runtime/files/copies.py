@@ -286,7 +286,10 @@ def _changes_without_record(copy: str, package: str) -> Iterator[Change]:
 
 def read_files(copy: str) -> Iterator[str]:
     """Yield the unchanged files that have been read since they were sent, if the file system records that."""
-    for name, (_, before) in read_record(copy).files.items():
+    record = read_record(copy)
+    # A reader deletes the write-ahead log of a database.
+    yield from (name + wal.LOG for name in record.databases if not os.path.lexists(f"{copy}/{name}{wal.LOG}"))
+    for name, (_, before) in record.files.items():
         with contextlib.suppress(OSError):
             status = os.lstat(os.path.join(copy, name))
             # A module is read once, so a worker on the program's host would not see a change either.

@@ -105,7 +105,8 @@ class HostDifferences:
                     "files.not_sent",
                     f"a task on the host {host}{action} did not find {some(lacking)}. Hidden, ignored, large and later "
                     "files are not sent, nor those of a home directory or outside the program's. Pass their contents "
-                    "as arguments, or add the directory to ZMESH_SHARE. Serve and detached actors need a working_dir",
+                    "as arguments, add the directory to ZMESH_SHARE, or send an ignored file with the line `!NAME` in "
+                    "your ignore file. Serve and detached actors need a working_dir",
                 )
         elif path not in self._arrived and (
             event == CopyEvent.WRITTEN_OUTSIDE or not any(map(stamps.is_shared, json.loads(detail)))
