@@ -44,6 +44,7 @@ def batch_s(title: str, folder: str, batch: int) -> float:
 def ratios(folder: str) -> dict[str, float]:
     """Create files in a new folder. Return the median CPU time of each case here, relative to plain Python."""
     results = {}
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})  # virtual CPUs differ in speed; the child inherits this
     with subprocess.Popen([sys.executable, __file__, folder], stdin=-1, stdout=-1, text=True, bufsize=1) as plain:
         assert plain.stdout is not None
         plain.stdout.readline()
