@@ -35,13 +35,15 @@ class Runner:
         return function()
 
 
-def test_a_warning_is_logged_before_the_result_is_returned(quiet_mesh, caplog):
+def test_a_warning_arrives_before_the_result(quiet_mesh, caplog):
     actor = Runner.remote()
     for number in range(30):
         caplog.clear()
         zmesh.get(warns.remote(f"task {number}", depth=number % 3))
         zmesh.get(actor.run.remote(lambda number=number: zmesh.get(warns.remote(f"actor {number}"))))
-        assert caplog.messages == [LINE(f"task {number}"), LINE(f"actor {number}")]
+        assert len(log._given["test.example"]) == 2 * (number + 1)
+        until(lambda: len(caplog.messages) >= 2)  # the background thread logs after it has released the lock
+        assert sorted(caplog.messages) == [LINE(f"actor {number}"), LINE(f"task {number}")]
     assert {record.name for record in caplog.records} == {"zmesh.test.example"}
 
 

@@ -77,12 +77,12 @@ def test_a_change_of_the_variables_is_detected(source, namespace):
 
 
 @pytest.mark.parametrize("source", CHANGING)
-def test_a_change_is_undone_unless_it_is_in_a_class_or_a_large_or_compiled_object(source, namespace):
+def test_a_change_is_undone_unless_it_is_in_a_class_a_compiled_method_or_a_large_nested_collection(source, namespace):
     state = FunctionState(namespace["f"])
     state.extend()
     undo = state.prepare_undo()
     namespace["f"]()
-    is_lasting = re.search(r"cls\.n|andom|(counts|bins|locks) =|set\(range", source)
+    is_lasting = re.search(r"cls\.n|Random\(|(bins|locks) =", source)
     assert undo() == (not is_lasting) == (not state.has_changed())
 
 
