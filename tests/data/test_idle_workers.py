@@ -1,6 +1,8 @@
 """Idle workers take over the calls of a slow function."""
 
 import os
+import subprocess
+import sys
 import threading
 import time
 
@@ -248,3 +250,47 @@ def test_a_function_with_state_has_its_serial_result(table, create):
     function = create()
     rows = table.map(lambda row: time.sleep(0.03) or {"value": function(row["id"])}).take_all()
     assert [row["value"] for row in rows] == [*map(create(), range(150))]
+
+
+SEEDED_PROGRAM = """
+import functools, os, sys, time
+import drawing
+import zmesh
+from zmesh import data
+
+WHEN = sys.argv[1]
+
+@functools.cache
+def model():
+    if WHEN == "loader":
+        drawing.seed(7)
+
+def sample(row):
+    time.sleep(0.04)
+    drawing.seed(row["id"] % 3) if WHEN == "row" else model()
+    return {"value": float(drawing.draw()), "pid": os.getpid()}
+
+zmesh.init("local", num_cpus=3)
+rows = data.range(120, override_num_blocks=1).map(sample).take_all()
+time.sleep = lambda seconds: None
+serial = [sample({"id": number})["value"] for number in range(120)]
+print([row["value"] for row in rows] == serial, len({row["pid"] for row in rows}) > 1)
+"""
+GENERATORS = {
+    "random": "from random import random as draw, seed",
+    "numpy": "from numpy.random import normal as draw, seed",
+    "torch": "from torch import manual_seed as seed, rand\ndraw = lambda: rand(1)",
+}
+
+
+@pytest.mark.parametrize("library", GENERATORS)
+@pytest.mark.parametrize(
+    ("when", "is_serial_result", "is_shared"),
+    [("import", True, False), ("loader", True, False), ("row", True, True), ("never", False, True)],
+)
+def test_a_global_generator_that_is_seeded_once_is_state(library, when, is_serial_result, is_shared, tmp_path):
+    pytest.importorskip(library)
+    (tmp_path / "drawing.py").write_text(f"{GENERATORS[library]}\n{'seed(7)' if when == 'import' else 'draw()'}")
+    (tmp_path / "main.py").write_text(SEEDED_PROGRAM)
+    run = subprocess.run([sys.executable, "main.py", when], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (run.stdout, run.stderr) == (f"{is_serial_result} {is_shared}\n", "")

@@ -28,8 +28,8 @@ def reseed() -> None:
     """Reseed the global generators of `random`, NumPy and torch, and any unseeded generators created on import."""
     random.seed()
     numpy_random, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
-    if numpy_random is not None:
-        numpy_random.seed([random.getrandbits(32) for _ in range(4)])
+    if numpy_random is not None:  # not with `seed`, whose use seeded_generators.py detects
+        numpy_random.set_bit_generator(type(numpy_random.get_bit_generator())())
     if torch is not None:
         torch.default_generator.seed()
     for generator in _unseeded:

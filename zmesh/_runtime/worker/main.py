@@ -56,7 +56,14 @@ from zmesh._runtime.session.session import Session
 from zmesh._runtime.share.worker import shared
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import arguments as calls
-from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, task_errors
+from zmesh._runtime.values import (
+    change_detection,
+    definitions,
+    main_module,
+    pool_globals,
+    seeded_generators,
+    task_errors,
+)
 from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.values.spawn import install_main
 from zmesh._runtime.values.state import PROCESS
@@ -372,7 +379,10 @@ class Worker:
         blob = spec.blob if type(spec.blob) is bytes else self._arguments.fetch_function(*spec.blob)
 
         def read() -> tuple[Any, Any]:
+            modules, states = len(sys.modules), seeded_generators.states()
             function, retry = pickle.loads(blob)
+            if len(sys.modules) > modules:
+                seeded_generators.note_seeding(states)
             main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
             return function, retry
 
