@@ -12,7 +12,7 @@ import sys, types
 def patch(name, *_):
     sockets = getattr(sys.modules.get("zmesh._runtime.network.local_sockets"), "NodeSocket", None)
     if sockets and "zmesh._runtime.node.main" in sys.modules and not hasattr(sockets, "is_patched"):
-        sockets.is_patched, sockets.drain = True, lambda *args, drain=sockets.drain: drain(*args) or True
+        sockets.is_patched, sockets.is_touched = True, property(lambda self: True, lambda self, value: None)
         open({marker!r}, "w").close()
 
 sys.meta_path.insert(0, types.SimpleNamespace(find_spec=patch))

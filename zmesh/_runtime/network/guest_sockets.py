@@ -100,6 +100,7 @@ class GuestSockets:
         self.problem, self.lost_at_s = "no answer", math.inf  # `lost_at_s` is infinite until the first relay is lost
         self.changed = True
         self._touched = True
+        self._has_events = True  # whether the monitor must be read too
         self._dial_next(monotonic())
 
     # Finding a relay.
@@ -131,7 +132,7 @@ class GuestSockets:
         socket.sndhwm = socket.rcvhwm = 0
         with contextlib.suppress(zmq.ZMQError):  # with an unknown host name, the socket just never connects
             socket.connect(endpoint(host, port))
-        self.changed = self._touched = True
+        self.changed = self._touched = self._has_events = True
         self._timer = self._timers.set(now + RELAY_TIMEOUT_S, self._on_timeout)
 
     def _on_timeout(self, now: float) -> None:
@@ -228,13 +229,19 @@ class GuestSockets:
 
     def descriptors(self) -> list[int]:
         """Return the descriptors to poll. They are edge-triggered, so call `drain` before each poll."""
-        self.changed, self._touched = False, True
+        self.changed, self._touched, self._has_events = False, True, True
         uplink = self._uplink
         return [uplink.fd, uplink.monitor.getsockopt(zmq.FD)] if uplink is not None else []
 
     def ready(self, fd: int) -> None:
         """Record that a descriptor is readable."""
         self._touched = True
+        self._has_events = self._has_events or self._uplink is None or fd != self._uplink.fd
+
+    @property
+    def is_touched(self) -> bool:
+        """Whether a socket may have messages that will cause no event."""
+        return self._touched and self._uplink is not None
 
     def drain(self) -> bool:
         """Handle the messages that have arrived from the relay. Return whether more may be waiting."""
@@ -242,7 +249,9 @@ class GuestSockets:
         if not self._touched or uplink is None:
             return False
         self._touched = False
-        self._read_events(uplink)
+        if self._has_events:
+            self._has_events = False
+            self._read_events(uplink)
         item = [(uplink.socket, _IN)]
         while self._uplink is uplink and _readable(item, 0):
             (header, *frames), _ = receive(uplink.socket)

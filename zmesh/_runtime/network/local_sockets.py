@@ -390,7 +390,11 @@ def new_context(io_threads: int = 1, sockets_max: int = SOCKETS_MAX) -> Any:
 
 
 class NodeSocket:
-    """The node's ROUTER, to which all clients of the host connect."""
+    """The node's ROUTER, to which all clients of the host connect.
+
+    Attributes:
+        is_touched: Whether `drain` is due: the descriptor was readable, or a send may have consumed its event.
+    """
 
     def __init__(self, path: str) -> None:
         self._context = new_context()
@@ -398,27 +402,34 @@ class NodeSocket:
         self._router.router_handover = True
         self._router.router_mandatory = True
         self._router.bind(f"ipc://{path}")
+        self.is_touched = True
 
     def fileno(self) -> int:
-        """Return the descriptor to poll. It is edge-triggered, so call `drain` before each poll."""
+        """Return the descriptor to poll. It is edge-triggered, so do not wait for it while `is_touched` is true."""
         descriptor: int = self._router.getsockopt(zmq.FD)
         return descriptor
 
+    def ready(self, fd: int) -> None:
+        """Record that the descriptor is readable."""
+        self.is_touched = True
+
     def send(self, to: PeerID, frame: bytes) -> None:
         """Send one frame. If the client is dead, the frame is dropped."""
+        self.is_touched = True
         with contextlib.suppress(zmq.ZMQError):
             _send(self._router, to, _MORE)
             _send(self._router, frame, _DONTWAIT)
 
     def relay(self, to: PeerID, source: PeerID, frame: bytes) -> None:
         """Deliver a frame that a peer on another host has sent to a local client."""
+        self.is_touched = True
         with contextlib.suppress(zmq.ZMQError):
             _send(self._router, to, _MORE)
             _send(self._router, source, _MORE)
             _send(self._router, frame, _DONTWAIT)
 
-    def drain(self, deliver: Deliver, forward: Callable[[PeerID, PeerID, bytes], None], frames_max: int = 1024) -> bool:
-        """Read up to `frames_max` messages from local clients. Return whether more may be waiting.
+    def drain(self, deliver: Deliver, forward: Callable[[PeerID, PeerID, bytes], None], frames_max: int = 1024) -> None:
+        """Read up to `frames_max` messages from local clients.
 
         Args:
             deliver: called with (client, frame) for each message to the node itself.
@@ -428,7 +439,8 @@ class NodeSocket:
         item = [(router, _IN)]
         for _ in range(frames_max):
             if not _readable(item, 0):
-                return False
+                self.is_touched = False
+                return
             parts = _receive_all(router)
             if len(parts) == 2:
                 client, frame = parts
@@ -436,7 +448,6 @@ class NodeSocket:
             elif len(parts) == 3:
                 client, to, frame = parts
                 forward(client, to, frame)
-        return True
 
     def close(self) -> None:
         """Close the socket, discarding unsent messages."""

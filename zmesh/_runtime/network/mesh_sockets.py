@@ -502,6 +502,11 @@ class MeshSockets:
         """Record that a descriptor is readable."""
         self._touched[fd] = True
 
+    @property
+    def is_touched(self) -> bool:
+        """Whether any socket may have messages that will cause no event."""
+        return bool(self._touched)
+
     def drain(self) -> bool:
         """Read the sockets that may have messages. Return whether more may be waiting."""
         if self._postponed and monotonic() >= self._resubscribe_s:

@@ -198,7 +198,7 @@ class Node:
 
     def _watch_all(self, driver: int) -> None:
         """Watch sockets, pipes and signals. A private node also watches the driver that started it."""
-        self._watch.add(self._socket.fileno(), lambda fd: None)
+        self._watch.add(self._socket.fileno(), self._socket.ready)
         for disk in self._segments.disk_filenos():
             self._watch.add(disk, lambda fd: self._segments.disk_done())
         self._watch_segments()
@@ -544,17 +544,18 @@ class Node:
         It returns after a short time in any case, because only a poll shows that another host has sent something, or
         that a worker has started or exited.
         """
-        mesh, deadline = self._mesh, monotonic() + POLL_INTERVAL_S
+        mesh, deadline, more = self._mesh, monotonic() + POLL_INTERVAL_S, False
         while True:
             self._tick()
-            more = mesh is not None and mesh.drain(monotonic())
-            more = self._socket.drain(self._receive_local, self._forward) or more
-            more = bool(self._effects) or more
+            if mesh is not None:
+                mesh.drain(monotonic())
+            if more or self._socket.is_touched:
+                self._socket.drain(self._receive_local, self._forward)
             self._run_effects()
             self._check_store()
             if mesh is not None and mesh.changed:
                 self._watch.replace(mesh.descriptors(), mesh.ready)
-                more = True
+            more = self._socket.is_touched or bool(self._effects) or (mesh is not None and mesh.is_touched)
             if not more or self._ticked_s > deadline:
                 return more
 

@@ -252,6 +252,11 @@ class Mesh:
         """Whether the list of descriptors has changed."""
         return self._sockets.changed
 
+    @property
+    def is_touched(self) -> bool:
+        """Whether `drain` is due before the next poll."""
+        return self._sockets.is_touched
+
     def descriptors(self) -> dict[int, object]:
         """Return the descriptors to poll, as a dict of {descriptor: socket}.
 
@@ -268,8 +273,8 @@ class Mesh:
         else:
             self._sockets.ready(fd)
 
-    def drain(self, now: float) -> bool:
-        """Handle messages from other hosts. Return whether more may be waiting."""
+    def drain(self, now: float) -> None:
+        """Handle messages from other hosts."""
         if now - self._load_s >= LOAD_S:
             self._load_s = now
             self.membership.set_load(self._core.status.load(), now, urgent=False)
@@ -277,7 +282,7 @@ class Mesh:
         if now - self._keyring_checked_s >= KEYRING_CHECK_INTERVAL_S:
             self._keyring_checked_s = now
             self._check_keyring(now)
-        return self._sockets.drain()
+        self._sockets.drain()
 
     def _update_absences(self, now: float) -> None:
         if now - self._absences_s >= LOAD_S:

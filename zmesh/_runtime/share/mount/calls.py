@@ -16,7 +16,7 @@ from zmesh._runtime.share import protocol
 # A frame costs far more than a request, so requests wait for each other. These are the longest waits:
 LINGER_S = 0.003  # of a request that nobody waits for
 UNANSWERED_S = 0.01  # for a reply to the previous frame
-GATHER_S = 0.003  # for the callers that this reply has released, and no longer than it has taken
+GATHER_S = 0.003  # for the callers that this reply has released, and no longer than two such round trips
 
 
 class Future:
@@ -155,7 +155,7 @@ class Calls:
     def _answered(self) -> None:
         if self._awaits_reply:
             self._awaits_reply = False
-            self._expected_until_s = self.now + min(self.now - self._sent_s, GATHER_S)
+            self._expected_until_s = self.now + min(2 * (self.now - self._sent_s), GATHER_S)
 
     def on_reply(self, number: int, value: Any) -> None:
         """Handle the reply to a request."""
