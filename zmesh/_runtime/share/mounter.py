@@ -54,9 +54,12 @@ class Mounter:
         self._blocks = Blocks(self._calls, self._cache, channel.send)
 
     def poll(self, now: float) -> float | None:
-        """Run timers and send requests."""
+        """Run timers and send requests. Then use the wait for their replies to fill the cache."""
         self._calls.now = now
-        return self._calls.poll()
+        timeout_s = self._calls.poll()
+        if not self._calls.is_gathering:
+            self._blocks.store()
+        return timeout_s
 
     def receive(self, node: bytes, frame: bytes, now: float) -> None:
         """Handle the node's order to mount, or a frame from the export or another host."""

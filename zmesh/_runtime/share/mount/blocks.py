@@ -33,6 +33,7 @@ class Blocks:
         self._send = send
         self._recent: OrderedDict[tuple[object, int], Future] = OrderedDict()  # by (`Node.contents`, index)
         self._fetching = 0
+        self._unstored: dict[bytes, bytes] = {}  # small blocks, by key
         self._expected: dict[bytes, _Expected] = {}  # the blocks that other hosts will send, by key
         self._early: OrderedDict[bytes, bytes | None] = OrderedDict()  # those that came before the export's reply
         self._heard_s: dict[bytes, float] = {}
@@ -71,6 +72,11 @@ class Blocks:
         start(self._fetch(handle, index, data := Future()))
         return data
 
+    def store(self) -> None:
+        """Cache the small blocks that have arrived. Creating their files takes longer than fetching them."""
+        while self._unstored:
+            self._cache.put(*self._unstored.popitem())
+
     def _key(self, contents: object, index: int) -> bytes:
         return protocol.block_key(self.machine, contents, index) if isinstance(contents, bytes) else b""
 
@@ -85,7 +91,9 @@ class Blocks:
                 key, data = b"", self._cache.get(key)
             if data is None:
                 key, data, _ = await self._calls.call("read", handle, index, False)
-            if key:
+            if key and len(data) < protocol.ACKNOWLEDGED_BYTES_MIN:
+                self._unstored[key] = data
+            elif key:
                 self._cache.put(key, data)
         except OSError as failure:
             error = failure
@@ -142,4 +150,4 @@ class Blocks:
             arriving = self._expected[key].data
             arriving.then(lambda: send(arriving.value))
         else:
-            send(self._cache.get(key))
+            send(self._unstored.get(key) or self._cache.get(key))

@@ -111,6 +111,11 @@ class Calls:
         """Hold the next frame for a moment, since a caller that has got its reply usually makes another request."""
         self._expected += 1
 
+    @property
+    def is_gathering(self) -> bool:
+        """Whether the next frame waits only for the callers that the last reply has released."""
+        return bool(self._expected) and self.now < self._expected_until_s
+
     def caller_waits(self) -> None:
         """Note that a caller has begun to wait for a reply."""
         self._expected = max(0, self._expected - 1)
