@@ -353,3 +353,16 @@ def test_time_asleep_does_not_count_towards_a_stall() -> None:
         own.is_paused = lambda name, now=now: now == 100
         timers.tick(now)
     assert 120 <= stalls[0] <= 122
+
+
+def test_a_steady_exchange_needs_only_one_separate_acknowledgement():
+    pair, acks = Pair(), []
+    deliver, step_s = pair._deliver, links.ACK_DELAY_S / 7
+    pair._deliver = lambda *args: (acks.extend([pair.now] * isinstance(args[-1], fx.PostAck)), deliver(*args))
+    for index in range(100):
+        pair.now += step_s
+        pair.send(b"x", back=bool(index % 2))
+        pair.settle(0)
+    last_s = pair.now
+    pair.settle()
+    assert acks == [last_s + links.ACK_DELAY_S]

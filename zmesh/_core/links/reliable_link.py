@@ -77,6 +77,7 @@ class Link:
     fragments: list[bytes] = field(default_factory=list)
     gap_reported: bool = False  # the sender has been told that the frame after `delivered` is missing
     ack_timer: int = 0
+    ack_due_s: float = 0.0  # for the oldest frame that has not been acknowledged
     # The retransmission timer, set while frames are unacknowledged. It is usually not cancelled when they are
     # acknowledged, since letting it expire is cheaper.
     resend_timer: int = 0
@@ -249,6 +250,8 @@ class Links:
                 link.gap_reported = True
                 self._send_ack(link, missing=True)
             return
+        if link.last_ack_sent == link.delivered:
+            link.ack_due_s = now + ACK_DELAY_S
         link.delivered = seq
         link.gap_reported = False
         link.owed_bytes += len(frame)
@@ -262,7 +265,7 @@ class Links:
         if link.delivered - link.last_ack_sent >= ACK_FRAMES or link.owed_bytes >= ACK_BYTES:
             self._send_ack(link)
         elif not link.ack_timer:
-            link.ack_timer = self._timers.set(now + ACK_DELAY_S, lambda then: self._ack_due(link))
+            link.ack_timer = self._timers.set(link.ack_due_s, lambda then: self._ack_due(link, then))
 
     def acknowledged(self, node: NodeID, epoch: int, ack: int, missing: bool, now: float) -> None:
         """Handle a cumulative acknowledgement.
@@ -302,9 +305,13 @@ class Links:
         link.owed_bytes = 0
         self._effects.append(PostAck(link.node, link.epoch, link.delivered, missing))
 
-    def _ack_due(self, link: Link) -> None:
+    def _ack_due(self, link: Link, now: float) -> None:
         link.ack_timer = 0
-        if link.open and link.last_ack_sent < link.delivered:
+        if not link.open or link.last_ack_sent == link.delivered:
+            return
+        if now < link.ack_due_s:  # a reply has acknowledged the frame that started the timer
+            link.ack_timer = self._timers.set(link.ack_due_s, lambda then: self._ack_due(link, then))
+        else:
             self._send_ack(link)
 
     # Link lifecycle.
