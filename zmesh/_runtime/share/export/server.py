@@ -43,6 +43,7 @@ class Server:
             if frame:
                 self._send(node, b"")
             return
+        self._tree.leave()
         for name, number, *arguments in requests:
             if name == "begin":
                 self._end(node)
@@ -51,7 +52,6 @@ class Server:
                 self._handle(node, name, number, arguments, now)
             if name in _CHANGE_DIRECTORIES:
                 self._tree.leave()
-        self._tree.leave()
         if requests and node not in self._sessions:
             self._send(node, b"")
 
@@ -61,6 +61,7 @@ class Server:
         while self._replies:
             node, replies = self._replies.popitem()
             self._send(node, protocol.encode(replies))
+        self._tree.leave()
         return POLL_S if self._sender.is_waiting else None
 
     def _reply(self, node: bytes, message: list[Any]) -> None:

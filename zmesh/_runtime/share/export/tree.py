@@ -97,17 +97,19 @@ class Tree:
 
     def _walk(self, root: bytes, directory: bytes) -> int:
         if (walked := directory.rpartition(b"/")[0]) in self._entered and len(walked) >= len(root):
-            fd = os.dup(self._entered[walked])
+            fd = borrowed = self._entered[walked]
         else:
-            fd = os.open((walked := root.rpartition(b"/")[0]) or b"/", _WALK)
+            fd, borrowed = os.open((walked := root.rpartition(b"/")[0]) or b"/", _WALK), None
         try:
             for folder in directory[len(walked) :].split(b"/")[1:]:
                 walked += b"/" + folder
                 fd, above = _enter(folder, fd), fd
-                os.close(above)
+                if above != borrowed:
+                    os.close(above)
                 self._check(walked, os.fstat(fd), True, errno.ENOENT)
         except BaseException:
-            os.close(fd)
+            if fd != borrowed:
+                os.close(fd)
             raise
         return fd
 
