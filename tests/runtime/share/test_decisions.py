@@ -7,7 +7,8 @@ from pathlib import Path
 
 from zmesh._runtime.share.export import patches
 from zmesh._runtime.share.export.locks import Lock, LockTable
-from zmesh._runtime.share.mount import cache
+from zmesh._runtime.share.mount import cache, fuse
+from zmesh._runtime.share.mount.callers import Callers
 from zmesh._runtime.share.protocol import EXCLUSIVE_LOCK, UNLOCK
 
 
@@ -78,3 +79,15 @@ def test_the_cache_may_be_deleted_while_it_is_in_use(tmp_path, monkeypatch):
     shutil.rmtree(tmp_path / "cache")
     blocks.put(bytes(16), b"block")
     assert blocks.get(bytes(16)) == b"block"
+
+
+def test_a_caller_is_awaited_only_after_requests_that_are_not_followed_by_computing():
+    callers, now = Callers(), 0.0
+    for process in range(1, 200):  # each reads a file, writes one, and exits
+        verdicts = []
+        for opcode, delay_s in (fuse.LOOKUP, 0.05), (fuse.GETATTR, 0.0002), (fuse.FLUSH, 0.02):
+            callers.wait(process, now)
+            verdicts.append(callers.release(process, opcode, now))
+            now += delay_s
+        assert process < 5 or verdicts == [False, True, False]
+        assert len(callers._released) == 1

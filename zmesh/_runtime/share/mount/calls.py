@@ -16,7 +16,7 @@ from zmesh._runtime.share import protocol
 # A frame costs far more than a request, so requests wait for each other. These are the longest waits:
 LINGER_S = 0.003  # of a request that nobody waits for
 UNANSWERED_S = 0.01  # for a reply to the previous frame
-GATHER_S = 0.003  # for the callers that this reply has released, and no longer than two such round trips
+GATHER_S = 0.005  # for the callers that this reply has released, if they usually return soon
 
 
 class Future:
@@ -81,7 +81,6 @@ class Calls:
         self._outbox: list[list[Any]] = [["begin", 0]]
         self._outbox_bytes = 0
         self._queued_s = inf  # of the oldest request in the outbox
-        self._sent_s = 0.0
         self._is_urgent = False
         self._awaits_reply = False  # whether nothing has arrived since urgent requests were sent
         self._expected = 0  # how many more callers should make their next request before the frame is sent
@@ -108,7 +107,7 @@ class Calls:
         self._is_urgent = True
 
     def caller_released(self) -> None:
-        """Hold the next frame for a moment, since a caller that has got its reply usually makes another request."""
+        """Hold the next frame for a moment, for a caller that is likely to make another request."""
         self._expected += 1
 
     @property
@@ -137,7 +136,7 @@ class Calls:
     def _flush(self) -> None:
         if self._outbox:
             self._send(protocol.encode(self._outbox))
-        self._outbox, self._outbox_bytes, self._queued_s, self._sent_s = [], 0, inf, self.now
+        self._outbox, self._outbox_bytes, self._queued_s = [], 0, inf
         self._awaits_reply, self._is_urgent, self._expected = self._is_urgent, False, 0
 
     def poll(self) -> float | None:
@@ -160,7 +159,7 @@ class Calls:
     def _answered(self) -> None:
         if self._awaits_reply:
             self._awaits_reply = False
-            self._expected_until_s = self.now + min(2 * (self.now - self._sent_s), GATHER_S)
+            self._expected_until_s = self.now + GATHER_S
 
     def on_reply(self, number: int, value: Any) -> None:
         """Handle the reply to a request."""

@@ -72,6 +72,8 @@ class _Peek(NamedTuple):
 
     handle: int
     node: Node
+    contents: object
+    first_block: Future
     timer: int
 
 
@@ -113,7 +115,7 @@ class Files:
             if not node.writes:
                 self._blocks.remember(node.contents, 0, first_block)
             timer = calls.timers.set(calls.now + PEEK_S, lambda now: self._drop_peek(thread))
-            self._peeks[thread] = _Peek(handle, node, timer)
+            self._peeks[thread] = _Peek(handle, node, node.contents, first_block, timer)
         return node
 
     def _drop_peek(self, thread: int) -> None:
@@ -133,6 +135,7 @@ class Files:
             node.parent.is_being_read = flags == READ
         if flags == READ and (peek := self._peeks.get(request.thread)) is not None and peek.node is node:
             self._calls.timers.cancel(self._peeks.pop(request.thread).timer)
+            self._fill_pages(peek)
             return self._add(peek.handle, node, flags, request)
         known, writes = node.attributes, node.writes
         opening = self._calls.call("open", handle, node.path(), flags, 0, known.inode)
@@ -142,6 +145,14 @@ class Files:
         if first_block is not None and node.writes == writes:
             self._blocks.remember(node.contents, 0, first_block)
         return self._add(handle, node, flags, request)
+
+    def _fill_pages(self, peek: _Peek) -> None:
+        """Save the kernel its request for a small file. Without a handle, it cannot be waiting for any of its pages."""
+        node, data = peek.node, peek.first_block.value
+        is_current = isinstance(node.contents, bytes) and node.contents == peek.contents and not node.writes
+        if is_current and data and len(data) == node.attributes.size and not node.handles and node.paged is None:
+            self._kernel.reply(fuse.store_pages(node.number, data))
+            node.paged = node.contents
 
     async def create(self, parent: Node, name: bytes, flags: int, mode: int, request: Request) -> tuple[Node, bytes]:
         """Create and open a file. Return its node, and the reply for its handle."""

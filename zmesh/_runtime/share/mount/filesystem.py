@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from zmesh._runtime.share.mount import fuse
+from zmesh._runtime.share.mount.callers import Callers
 from zmesh._runtime.share.mount.calls import Calls, start
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
@@ -30,6 +31,7 @@ class FileSystem:
         self._nodes = nodes
         self._files = files
         self._waiting: dict[int, Request] = {}
+        self._callers = Callers()
         self._timer = 0
         self._handlers: dict[int, Handler] = {
             fuse.LOOKUP: names.lookup,
@@ -69,6 +71,7 @@ class FileSystem:
             start(self._serve(request))
             if request.number in self._waiting:
                 request.has_waited = True
+                self._callers.wait(request.thread, self._calls.now)
                 self._calls.caller_waits()
                 self._watch_for_deaths()
         elif opcode == fuse.FORGET:
@@ -96,7 +99,7 @@ class FileSystem:
                 self._files.workers.of(request.thread).note(error)
         if self._waiting.pop(request.number, None) is not None:
             self._kernel.reply(fuse.reply(request.number, body, number))
-            if request.has_waited:
+            if request.has_waited and self._callers.release(request.thread, request.opcode, self._calls.now):
                 self._calls.caller_released()
         elif body and request.opcode in _GIVE_HANDLES:
             self._files.close(node, *struct.unpack("=Q8x", body[-16:]))

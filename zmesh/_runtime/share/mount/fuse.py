@@ -26,7 +26,7 @@ _ASYNC_READ, _POSIX_LOCKS, _ATOMIC_O_TRUNC, _BIG_WRITES = 1 << 0, 1 << 1, 1 << 3
 _FLOCK_LOCKS, _PARALLEL_DIROPS, _MAX_PAGES = 1 << 10, 1 << 18, 1 << 22
 _FEATURES = _ASYNC_READ | _POSIX_LOCKS | _ATOMIC_O_TRUNC | _BIG_WRITES | _FLOCK_LOCKS | _PARALLEL_DIROPS | _MAX_PAGES
 _BACKGROUND_MAX = 1024  # the kernel may lower this for an ordinary account
-_INVALIDATE_INODE = 2
+_INVALIDATE_INODE, _STORE = 2, 4
 _REQUEST, _REPLY = struct.Struct("=4xIQQ8xI4x"), struct.Struct("=IiQ")
 _SECONDS, _REST = struct.Struct("=3Q3q"), struct.Struct("=7I4xI4x")  # the halves of `fuse_attr`
 _NS = 10**9
@@ -106,6 +106,11 @@ def space_body(block_bytes: int, *counts: int) -> bytes:
 def drop_pages(node: int) -> bytes:
     """Encode the notification that writes back a file's changed pages, and removes all from the page cache."""
     return reply(0, struct.pack("=Q16x", node), -_INVALIDATE_INODE)
+
+
+def store_pages(node: int, data: bytes) -> bytes:
+    """Encode the notification that puts a file's contents into the page cache. It blocks while the file is read."""
+    return reply(0, struct.pack("=Q8xI4x", node, len(data)) + data, -_STORE)
 
 
 def drop_attributes(node: int) -> bytes:
