@@ -6,6 +6,7 @@ the round trip time. With sshfs, the same programs run on the same nodes, in a m
 
 import argparse
 import contextlib
+import os
 import re
 import sys
 import time
@@ -93,6 +94,7 @@ class Setting:
         script = f"mkdir -p {folder}/{{in,out}}; cd {folder}/in"
         script += f"; head -c {files * nbytes} /dev/urandom | split -a 5 -b {nbytes}"
         self.lab.check(0, script)
+        os.sync()  # or the first system would compete with writing back the set-up
         return folder
 
     def run(self, arguments: str, *, shares: bool = True) -> tuple[str, int, float]:
