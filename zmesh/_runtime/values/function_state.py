@@ -5,7 +5,7 @@ classes and modules that it refers to. Small values are compared by their pickle
 collections. Of any other value, only the length and the program's own parts are compared, because models and tokenizers
 fill caches. A variable may come to hold a large or unpicklable object that is no array or collection: a model or a
 connection that is created on first use is not state. Nor is a new entry of a `functools.cache`, but its first ones are
-variables. So is a global random generator that was seeded by an import, or by the call that has created such an object.
+variables.
 """
 
 import functools
@@ -21,7 +21,6 @@ from typing import Any
 
 from zmesh._base.pickling import CachedFunction
 from zmesh._base.user_modules import is_user_module
-from zmesh._runtime.values import seeded_generators
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.snapshots import Record, RecordingPickler, record_of
 from zmesh._runtime.values.undoing import SavedContents
@@ -46,8 +45,6 @@ class FunctionState:
         self._caches: list[Any] = []  # the program's cached functions that have no entry yet
         self._imports: dict[str, set[str]] = {}  # {a module that a function may import: the names that it may use}
         self._watch([*_items(values)])
-        self._first_generators = seeded_generators.states()
-        self._generators = seeded_generators.seeded_states()
 
     def _watch(self, pending: list[Getter]) -> None:
         while pending or (pending := self._imported_variables()):
@@ -78,11 +75,7 @@ class FunctionState:
         filled = [cache for cache in self._caches if cache.cache_info().currsize]
         self._caches = [cache for cache in self._caches if cache not in filled]
         pending = [get for cache in filled for get in _items(_entries_of(cache)[:ITEMS_MAX])]
-        count, has_grown = len(self._variables), any(variable.has_grown for variable in self._variables)
         self._watch([*pending, *(get for variable in self._variables for get in variable.new_parts())])
-        if filled or has_grown or len(self._variables) > count:
-            seeded_generators.note_seeding(self._first_generators)
-            self._generators = seeded_generators.seeded_states() | self._generators
 
     def extend(self) -> bool:
         """Like `watch_new_values`, and also watch large collections. Return whether any are new."""
@@ -100,8 +93,6 @@ class FunctionState:
         for value, before in () if quickly else self._large:
             if (record := record_of(value, before.size, _LargePickler)) is None or record.parts != before.parts:
                 return True
-        if self._generators and not self._generators.items() <= seeded_generators.seeded_states().items():
-            return True
         return any(variable.has_changed() for variable in self._variables)
 
     def prepare_undo(self) -> Callable[[], bool]:
@@ -110,12 +101,9 @@ class FunctionState:
         small = (variable.value for variable in self._variables if variable.record is not None)
         holders = {id(variable.holder): variable.holder for variable in self._variables}
         saved = SavedContents([*holders.values(), *(value for value, _ in self._large)], small)
-        setters = seeded_generators.setters()
 
         def undo() -> bool:
             saved.restore()
-            for set_state in setters:
-                set_state()
             return had_changed or not self.has_changed()
 
         return undo
@@ -127,7 +115,7 @@ class _Variable:
         self.value = get()
         self.record = record_of(self.value, SMALL_BYTES, _Pickler)
         self._length = _length_of(self.value)
-        self.has_grown = False
+        self._has_grown = False
 
     @property
     def holder(self) -> Any:
@@ -135,8 +123,8 @@ class _Variable:
 
     def new_parts(self) -> Iterator[Getter]:
         """Yield the parts of a value that has become too large to compare as a whole, once."""
-        if self.has_grown:
-            self.has_grown = False
+        if self._has_grown:
+            self._has_grown = False
             yield from _variables_of(self.value)
 
     def has_changed(self) -> bool:
@@ -147,7 +135,7 @@ class _Variable:
             return record.parts != self.record.parts
         if hasattr(type(value), "__array__") or _length_of(value) > ITEMS_MAX:
             return True
-        self.value, self.record, self._length, self.has_grown = value, None, _length_of(value), True
+        self.value, self.record, self._length, self._has_grown = value, None, _length_of(value), True
         return False
 
 

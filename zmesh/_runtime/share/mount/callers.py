@@ -13,8 +13,9 @@ class Callers:
         self._released: dict[int, tuple[int, float]] = {}  # {thread: (opcode, when)}, oldest first
 
     def release(self, thread: int, opcode: int, now: float) -> bool:
-        """Note the reply to a request that has waited. Return whether its thread is likely to wait again soon."""
-        self.wait(thread, now)
+        """Note the reply to a request that has waited. Return whether one more thread is likely to wait soon."""
+        if thread in self._released:  # it had several reads in flight
+            return False
         self._released[thread] = opcode, now
         while self._released[oldest := next(iter(self._released))][1] < now - DELAY_MAX_S:
             self.wait(oldest, now)

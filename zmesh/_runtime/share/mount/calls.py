@@ -147,7 +147,7 @@ class Calls:
         if (due_s := self._due_s()) <= now:
             self._flush()
             due_s = inf
-        due_s = min(due_s, timers.soonest_s)
+        due_s = min(due_s, timers.soonest_s, self._expected_until_s if self.is_gathering else inf)
         return None if due_s == inf else max(0.0, due_s - now)
 
     def _due_s(self) -> float:
