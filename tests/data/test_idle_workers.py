@@ -264,16 +264,23 @@ WHEN = sys.argv[1]
 def model():
     if WHEN == "loader":
         drawing.seed(7)
+    return float(drawing.draw())
 
 def sample(row):
     time.sleep(0.04)
-    drawing.seed(row["id"] % 3) if WHEN == "row" else model()
-    return {"value": float(drawing.draw()), "pid": os.getpid()}
+    weight = None if WHEN in ("row", "import, step") else model()
+    if WHEN.endswith("row"):
+        drawing.seed(row["id"] + 9)
+    value = weight if WHEN == "import, weights" else row["noise"] if WHEN == "import, step" else float(drawing.draw())
+    return {"value": value, "pid": os.getpid()}
+
+def noise(row):
+    return row | {"noise": float(drawing.draw()) if WHEN == "import, step" else 0}
 
 zmesh.init("local", num_cpus=3)
-rows = data.range(120, override_num_blocks=1).map(sample).take_all()
+rows = data.range(120, override_num_blocks=1).map(noise).map(sample).take_all()
 time.sleep = lambda seconds: None
-serial = [sample({"id": number})["value"] for number in range(120)]
+serial = [sample(noise({"id": number}))["value"] for number in range(120)]
 print([row["value"] for row in rows] == serial, len({row["pid"] for row in rows}) > 1)
 """
 GENERATORS = {
@@ -286,11 +293,20 @@ GENERATORS = {
 @pytest.mark.parametrize("library", GENERATORS)
 @pytest.mark.parametrize(
     ("when", "is_serial_result", "is_shared"),
-    [("import", True, False), ("loader", True, False), ("row", True, True), ("never", False, True)],
+    [
+        ("import", True, False),
+        ("loader", True, False),
+        ("row", True, True),
+        ("model, row", True, True),
+        ("import, weights", True, True),
+        ("import, step", True, True),
+        ("never", False, True),
+    ],
 )
 def test_a_global_generator_that_is_seeded_once_is_state(library, when, is_serial_result, is_shared, tmp_path):
     pytest.importorskip(library)
-    (tmp_path / "drawing.py").write_text(f"{GENERATORS[library]}\n{'seed(7)' if when == 'import' else 'draw()'}")
+    is_shared = is_shared and (library, when) != ("random", "model, row")  # its seeding leaves no trace
+    (tmp_path / "drawing.py").write_text(f"{GENERATORS[library]}\n{'seed(7)' if 'import' in when else 'draw()'}")
     (tmp_path / "main.py").write_text(SEEDED_PROGRAM)
     run = subprocess.run([sys.executable, "main.py", when], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (run.stdout, run.stderr) == (f"{is_serial_result} {is_shared}\n", "")

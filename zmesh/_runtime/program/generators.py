@@ -29,7 +29,8 @@ def reseed() -> None:
     random.seed()
     numpy_random, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
     if numpy_random is not None:  # not with `seed`, whose use seeded_generators.py detects
-        numpy_random.set_bit_generator(type(numpy_random.get_bit_generator())())
+        fresh = numpy_random.RandomState(type(numpy_random.get_bit_generator())())
+        numpy_random.set_state(fresh.get_state(legacy=False))
     if torch is not None:
         torch.default_generator.seed()
     for generator in _unseeded:

@@ -21,6 +21,7 @@ from typing import Any
 
 from zmesh._base.pickling import CachedFunction
 from zmesh._base.user_modules import is_user_module
+from zmesh._runtime.values import seeded_generators
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.snapshots import Record, RecordingPickler, record_of
 from zmesh._runtime.values.undoing import SavedContents
@@ -45,6 +46,7 @@ class FunctionState:
         self._caches: list[Any] = []  # the program's cached functions that have no entry yet
         self._imports: dict[str, set[str]] = {}  # {a module that a function may import: the names that it may use}
         self._watch([*_items(values)])
+        self._generators = seeded_generators.states()
 
     def _watch(self, pending: list[Getter]) -> None:
         while pending or (pending := self._imported_variables()):
@@ -71,11 +73,14 @@ class FunctionState:
         return [get for name in imported for get in _module_variables(sys.modules[name], self._imports.pop(name))]
 
     def watch_new_values(self) -> None:
-        """Also watch what calls have imported, cached or made large."""
+        """Also watch what calls have imported, cached or made large, and note whether they have seeded a generator."""
         filled = [cache for cache in self._caches if cache.cache_info().currsize]
         self._caches = [cache for cache in self._caches if cache not in filled]
         pending = [get for cache in filled for get in _items(_entries_of(cache)[:ITEMS_MAX])]
+        count, has_grown = len(self._variables), any(variable.has_grown for variable in self._variables)
         self._watch([*pending, *(get for variable in self._variables for get in variable.new_parts())])
+        if filled or has_grown or len(self._variables) > count:
+            seeded_generators.note_seeding(self._generators)
 
     def extend(self) -> bool:
         """Like `watch_new_values`, and also watch large collections. Return whether any are new."""
@@ -101,9 +106,11 @@ class FunctionState:
         small = (variable.value for variable in self._variables if variable.record is not None)
         holders = {id(variable.holder): variable.holder for variable in self._variables}
         saved = SavedContents([*holders.values(), *(value for value, _ in self._large)], small)
+        generators = seeded_generators.states()
 
         def undo() -> bool:
             saved.restore()
+            seeded_generators.restore(generators)
             return had_changed or not self.has_changed()
 
         return undo
@@ -115,7 +122,7 @@ class _Variable:
         self.value = get()
         self.record = record_of(self.value, SMALL_BYTES, _Pickler)
         self._length = _length_of(self.value)
-        self._has_grown = False
+        self.has_grown = False
 
     @property
     def holder(self) -> Any:
@@ -123,8 +130,8 @@ class _Variable:
 
     def new_parts(self) -> Iterator[Getter]:
         """Yield the parts of a value that has become too large to compare as a whole, once."""
-        if self._has_grown:
-            self._has_grown = False
+        if self.has_grown:
+            self.has_grown = False
             yield from _variables_of(self.value)
 
     def has_changed(self) -> bool:
@@ -135,7 +142,7 @@ class _Variable:
             return record.parts != self.record.parts
         if hasattr(type(value), "__array__") or _length_of(value) > ITEMS_MAX:
             return True
-        self.value, self.record, self._length, self._has_grown = value, None, _length_of(value), True
+        self.value, self.record, self._length, self.has_grown = value, None, _length_of(value), True
         return False
 
 

@@ -1,17 +1,16 @@
 """Finds the global random generators that were seeded while this worker imported a module or loaded a model.
 
-Every worker would draw the same numbers from those, so they count as variables of a function; see function_state.py.
+Every worker would draw the same numbers from those, so calls that continue their streams must not move.
 """
 
-import functools
 import pickle
 import random
 import sys
-from collections.abc import Callable
 from typing import Any
 
 DRAWN_BYTES_MAX = 4 << 20  # `random` counts as seeded if its new state is not this close behind the old one
 TORCH_SEED_MAX = 1 << 40  # torch's own seeds have 64 random bits
+_SETTERS = {"random": "setstate", "numpy.random": "set_state", "torch": "set_rng_state"}
 
 _seeded: set[str] = set()  # names of modules
 
@@ -33,15 +32,40 @@ def note_seeding(before: dict[str, Any]) -> None:
             _seeded.add(name)
 
 
-def seeded_states() -> dict[str, bytes]:
-    """Return the states of the generators that `note_seeding` has found, in a form that can be compared."""
-    return {name: _as_bytes(name, state) for name, state in states().items() if name in _seeded} if _seeded else {}
+def any_seeded() -> bool:
+    """Return whether `note_seeding` has found any."""
+    return bool(_seeded)
 
 
-def setters() -> list[Callable[[], object]]:
-    """Return functions that give those generators their present states again."""
-    methods = {"random": "setstate", "numpy.random": "set_state", "torch": "set_rng_state"}
-    return [functools.partial(getattr(sys.modules[name], methods[name]), states()[name]) for name in _seeded]
+def restore(saved: dict[str, Any]) -> None:
+    """Give the generators earlier `states` again."""
+    for name, state in saved.items():
+        getattr(sys.modules[name], _SETTERS[name])(state)
+
+
+class Draws:
+    """Tells whether code has continued the stream of such a generator since this was created."""
+
+    def __init__(self) -> None:
+        self._states = {name: state for name, state in states().items() if name in _seeded} if _seeded else {}
+        if "numpy.random" in self._states and _seed_of("numpy.random") is None:
+            sys.modules["numpy.random"].get_bit_generator().__init__()  # so that the next `seed` leaves a trace
+            restore({"numpy.random": self._states["numpy.random"]})
+        self._seeds = {name: _seed_of(name) for name in self._states}
+
+    def have_happened(self) -> bool:
+        """Return whether a generator has advanced, unless it is known to have been seeded again."""
+        return any(
+            _seed_of(name) == self._seeds[name] and _as_bytes(name, states()[name]) != _as_bytes(name, state)
+            for name, state in self._states.items()
+        )
+
+
+def _seed_of(name: str) -> Any:
+    """Return what seeding changes, and drawing does not. NumPy's `seed` sets it to None, and `random` has none."""
+    if name == "numpy.random":
+        return sys.modules[name].get_bit_generator()._seed_seq
+    return sys.modules[name].initial_seed() if name == "torch" else None
 
 
 def _as_bytes(name: str, state: Any) -> bytes:
@@ -51,9 +75,9 @@ def _as_bytes(name: str, state: Any) -> bytes:
 def _is_seeded(name: str, before: dict[str, Any]) -> bool:
     """Return whether a generator whose state has changed was seeded, and not only drawn from."""
     if name == "torch":
-        return bool(sys.modules[name].initial_seed() < TORCH_SEED_MAX)
+        return bool(_seed_of(name) < TORCH_SEED_MAX)
     if name == "numpy.random":
-        return sys.modules[name].get_bit_generator()._seed_seq is None  # `seed` discards it
+        return _seed_of(name) is None
     old, new = random.Random(0), random.Random(0)
     old.setstate(before[name])
     new.setstate(random.getstate())

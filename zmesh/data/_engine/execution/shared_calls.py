@@ -6,7 +6,7 @@ each back unless a worker has it. It therefore never waits for a worker to becom
 
 Calls move only while they leave the function's variables unchanged. From the first chunk that changes them, the task
 makes all calls itself, including later ones that were already made. If it has made that chunk ahead of its turn, it
-first undoes the change.
+first undoes the change. Continuing the stream of a global generator that was seeded on loading is such a change too.
 """
 
 import bisect
@@ -83,6 +83,7 @@ class StepMemory:
     def __init__(self, *variables: Any) -> None:
         self.state = internal.FunctionState(*variables)
         self.first_call_s: float | None = None
+        self.is_loaded = False  # whether the first call has ended, in which a model may draw its initial weights
 
     @property
     def extra_s(self) -> float:
@@ -110,8 +111,11 @@ class Chunk(NamedTuple):
         """Make calls until the chunk ends or overruns, or one fails."""
         memory.state.extend()
         step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
+        draws = internal.Draws()
         with collect_diagnostics() as diagnostics:
             for outcome in (outcome for run in self.inputs for outcome in step.outcomes(run, self.task)):
+                if not memory.is_loaded:
+                    memory.is_loaded, draws = True, internal.Draws()
                 outcomes.append(Outcome([], is_abandoned=True) if outcome.remainder and is_helper else outcome)
                 is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
                 if is_late or outcome.error is not None or outcome.remainder:
@@ -123,7 +127,8 @@ class Chunk(NamedTuple):
             if len(outcomes) == 1:
                 report_caught(error)
         nbytes = sum(_size_of_value(value) for outcome in outcomes for value in outcome.values)
-        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure, memory.state.has_changed())
+        has_changed_state = memory.state.has_changed() or draws.have_happened()
+        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure, has_changed_state)
 
 
 class Report(NamedTuple):
@@ -194,6 +199,7 @@ class Sharer:
         self._recent_s = self._recent_calls = 0.0
         self._offers_max = 0
         self._is_off, self._needs_sample = task.calls_max == 1, False
+        self._has_run_chunk = False
         # The current sample. The first call is left out, because it may load a model that helpers would load again.
         self._calls, self._sample_bytes, self._began_s, self._paused_s = -1, 0, 0.0, 0.0
         self._due_s = 0.0
@@ -229,7 +235,12 @@ class Sharer:
     def _may_read_ahead(self) -> bool:
         """Reading ahead changes the order of the calls of different steps, which matters if they share variables."""
         self._is_off = self._memory.state.has_changed(quickly=True)
-        return not self._is_off
+        return not (self._is_off or self._needs_trial)
+
+    @property
+    def _needs_trial(self) -> bool:
+        """Whether a chunk must first run here, to tell this step's draws from those of other steps and of a loader."""
+        return not self._has_run_chunk and internal.any_seeded()
 
     def _kept(self, run: GroupRun) -> GroupRun:
         """Copy the output of an earlier function, which may reuse its arrays."""
@@ -256,7 +267,7 @@ class Sharer:
             # A helper's first call may take as long as the first in this process did.
             saved_s = (count - done - 1) * self._call_s
             is_worthwhile = saved_s > max(self._memory.extra_s, (self._memory.first_call_s or 0.0) - self._call_s)
-            if is_worthwhile and self._may_offer(calls) and self._is_stateless():
+            if (is_worthwhile or self._needs_trial) and self._may_offer(calls) and self._is_stateless():
                 for outcome in self._share(calls, done):
                     done += 1
                     yield None if outcome.is_abandoned else outcome
@@ -278,7 +289,7 @@ class Sharer:
                 self._estimate(now - self._began_s, self._calls)
                 self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
             elif self._memory.first_call_s is None:
-                self._memory.first_call_s = now - self._began_s
+                self._memory.first_call_s, self._memory.is_loaded = now - self._began_s, True
                 if not self._memory.state.has_changed(quickly=True):
                     self._memory.state.watch_new_values()
             self._begin_sample()
@@ -311,7 +322,8 @@ class Sharer:
                 while offered < count and self._has_room(offers) and self._may_offer(calls):
                     offers.append(self._offer(offered, count))
                     offered = offers[-1].stop
-                self._submit(calls, offers)
+                if not self._needs_trial:
+                    self._submit(calls, offers)
                 if not offers:
                     return
                 if (outcomes := offers[0].outcomes) is not None:
@@ -319,7 +331,7 @@ class Sharer:
                     yield from outcomes
                     continue
                 by_ref = {offer.ref: offer for offer in offers if offer.ref is not None}
-                if offers[0].ref is None and self._is_off:
+                if offers[0].ref is None and (self._is_off or self._needs_trial):
                     report = self._run_here(calls, offers, done := offers[0])
                 elif ready := self._wait([*by_ref], 0):
                     report = self._receive(calls, offers, done := by_ref[ready[0]])
@@ -424,7 +436,7 @@ class Sharer:
 
     def _record(self, offer: _Offer, report: Report) -> None:
         offer.ref, offer.outcomes, self._progressed_s = None, report.outcomes, perf_counter()
-        offer.nbytes = report.nbytes
+        offer.nbytes, self._has_run_chunk = report.nbytes, True
         if report.outcomes[-1].error is None and report.failure is None:  # a failure may be quick
             self._estimate(report.seconds, len(report.outcomes))
             self._output_bytes = report.nbytes / len(report.outcomes)
