@@ -76,6 +76,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "pool_globals",
         "serialization",
         "merging",
+        "seeded_generators",
         "sentinels",
         "versions",
         "updates",
