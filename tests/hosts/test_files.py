@@ -763,3 +763,26 @@ def test_files_on_a_host_of_an_earlier_release_are_named_and_those_of_its_progra
         assert Project(cluster, host=2).run("zmesh.get(on(1, save).remote('new'))", env=earlier) == ""
         found = leftovers(cluster, f"{hosts.address(2)}, host-0, host-1")  # an earlier release reports no name
         assert {name: host for name, (host, _) in found.items()} == {"old": "host-2", "new": "host-1"}
+
+
+@pytest.mark.expects_warnings("files.several_versions")
+@pytest.mark.parametrize("is_new", [False, True])
+def test_the_write_ahead_log_of_each_host_gets_its_database(cluster, is_new):
+    project = Project(cluster)
+    create = "import sqlite3\ndb = sqlite3.connect('r.db')\n"
+    create += "db.executescript('pragma journal_mode=wal; create table if not exists t(host)')\ndb.close()\n"
+    code = """
+import sqlite3
+
+def insert(host):
+    sys.kept = db = sqlite3.connect("r.db")
+    db.execute("insert into t values (?)", (host,))
+    db.commit()
+
+zmesh.get([on(host, insert).remote(host) for host in (1, 2)])
+"""
+    project.run("" if is_new else create)
+    assert "r.db" in project.run(create + code if is_new else code)
+    for name, rows in ("r.db", []), ("r.host-1.db", [(1,)]), ("r.host-2.db", [(2,)]):
+        with contextlib.closing(sqlite3.connect(project.here / name)) as db:
+            assert db.execute("select * from t").fetchall() == rows

@@ -178,11 +178,12 @@ class Conflicts:
             if other not in files and os.path.isfile(os.path.join(self._root, other)):
                 if self._is_open(other, for_writing=True):
                     reasons.append(f"the related file {other} is still open here")
-                elif not self._is_as_on_hosts(other, files[name]):
+                elif not self.is_as_on_hosts(other, files[name]):
                     reasons.append(f"the hosts did not have this version of the related file {other}")
         return reasons
 
-    def _is_as_on_hosts(self, name: str, sidecars: Sequence[Version]) -> bool:
+    def is_as_on_hosts(self, name: str, sidecars: Sequence[Version]) -> bool:
+        """Return whether a local file is the version to which these sidecars belong."""
         path = os.path.join(self._root, name)
         if not self._originals.is_changed(path):
             return self._originals.was_sent(path)

@@ -180,6 +180,14 @@ class Merge:
                     if not os.path.lexists(path):
                         os.rename(version.staged, path)
                     version.path, version.is_renamed = path, is_renamed
+                for version in own if is_renamed else ():
+                    self._add_database(version)
+
+    def _add_database(self, log: Version) -> None:
+        """Put a copy of an unchanged database beside a host's write-ahead log, which SQLite would otherwise delete."""
+        name, target = log.change.name.removesuffix(wal.LOG), log.path.removesuffix(wal.LOG)
+        if not os.path.lexists(target) and self._conflicts.is_as_on_hosts(name, [log]):
+            _copy_durably(self._resolved(name), target)
 
     def _supersede_host_names(self, versions: Sequence[Version]) -> None:
         """Remove the `result.HOST.txt` of earlier runs, unless this run might have added to them on one host."""
