@@ -224,6 +224,11 @@ def clustered_numbers():
     return lambda number: next(state["numbers"]) if 60 <= number < 90 else 0
 
 
+def generated_numbers():
+    state = {}
+    return lambda number: next(state.setdefault("numbers", (value for value in range(1000))))
+
+
 def growing_holder():
     state = {"seen": set()}
     return lambda number: state["seen"].add(str(number % 100) * 70_000) or len(state["seen"])
@@ -242,6 +247,7 @@ def large_histogram():
         rare_events,
         clustered_events,
         clustered_numbers,
+        generated_numbers,
         growing_holder,
         large_histogram,
     ],
@@ -262,15 +268,17 @@ WHEN = sys.argv[1]
 
 @functools.cache
 def model():
-    if WHEN == "loader":
+    if WHEN.startswith("loader"):
         drawing.seed(7)
     return float(drawing.draw())
 
 def sample(row):
-    time.sleep(0.04)
+    time.sleep(0.06)
     weight = None if WHEN in ("row", "import, step") else model()
     if WHEN.endswith("row"):
         drawing.seed(row["id"] + 9)
+    if WHEN == "loader, late" and row["id"] < 4:
+        return {"value": 0.0, "pid": os.getpid()}
     value = weight if WHEN == "import, weights" else row["noise"] if WHEN == "import, step" else float(drawing.draw())
     return {"value": value, "pid": os.getpid()}
 
@@ -296,6 +304,7 @@ GENERATORS = {
     [
         ("import", True, False),
         ("loader", True, False),
+        ("loader, late", True, None),
         ("row", True, True),
         ("model, row", True, True),
         ("import, weights", True, True),
@@ -309,4 +318,5 @@ def test_a_global_generator_that_is_seeded_once_is_state(library, when, is_seria
     (tmp_path / "drawing.py").write_text(f"{GENERATORS[library]}\n{'seed(7)' if 'import' in when else 'draw()'}")
     (tmp_path / "main.py").write_text(SEEDED_PROGRAM)
     run = subprocess.run([sys.executable, "main.py", when], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (run.stdout, run.stderr) == (f"{is_serial_result} {is_shared}\n", "")
+    assert run.stderr == ""
+    assert run.stdout.startswith(f"{is_serial_result} {'' if is_shared is None else is_shared}")

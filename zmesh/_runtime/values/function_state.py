@@ -136,10 +136,12 @@ class _Variable:
 
     def has_changed(self) -> bool:
         value = self._get()
+        if self.record is not None and (record := record_of(value, SMALL_BYTES, _Pickler)) is not None:
+            return record.parts != self.record.parts
+        if type(value).__module__ in ("builtins", "itertools") and _is_iterator(value):
+            return True  # the position of a generator cannot be compared
         if self.record is None:
             return value is not self.value or _length_of(value) != self._length
-        if (record := record_of(value, SMALL_BYTES, _Pickler)) is not None:
-            return record.parts != self.record.parts
         if hasattr(type(value), "__array__") or _length_of(value) > ITEMS_MAX:
             return True
         self.value, self.record, self._length, self.has_grown = value, None, _length_of(value), True

@@ -37,6 +37,11 @@ def any_seeded() -> bool:
     return bool(_seeded)
 
 
+def seeded_states() -> dict[str, bytes]:
+    """Return the states of those, in a form that can be compared between workers."""
+    return {name: _as_bytes(name, state) for name, state in states().items() if name in _seeded} if _seeded else {}
+
+
 def restore(saved: dict[str, Any]) -> None:
     """Give the generators earlier `states` again."""
     for name, state in saved.items():

@@ -83,7 +83,13 @@ class StepMemory:
     def __init__(self, *variables: Any) -> None:
         self.state = internal.FunctionState(*variables)
         self.first_call_s: float | None = None
-        self.is_loaded = False  # whether the first call has ended, in which a model may draw its initial weights
+        self.loaded: dict[str, bytes] | None = None  # the seeded generators' states after the first call
+
+    def end_first_call(self) -> None:
+        """Watch what it has loaded. That may have seeded a generator, or drawn a model's initial weights."""
+        if not self.state.has_changed(quickly=True):
+            self.state.watch_new_values()
+        self.loaded = internal.seeded_states()
 
     @property
     def extra_s(self) -> float:
@@ -111,11 +117,12 @@ class Chunk(NamedTuple):
         """Make calls until the chunk ends or overruns, or one fails."""
         memory.state.extend()
         step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
-        draws = internal.Draws()
+        draws, loaded, unloaded = internal.Draws(), None, memory.loaded or internal.seeded_states()
         with collect_diagnostics() as diagnostics:
             for outcome in (outcome for run in self.inputs for outcome in step.outcomes(run, self.task)):
-                if not memory.is_loaded:
-                    memory.is_loaded, draws = True, internal.Draws()
+                if memory.loaded is None:
+                    memory.end_first_call()
+                    draws, loaded = internal.Draws(), None if memory.loaded == unloaded else memory.loaded
                 outcomes.append(Outcome([], is_abandoned=True) if outcome.remainder and is_helper else outcome)
                 is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
                 if is_late or outcome.error is not None or outcome.remainder:
@@ -128,7 +135,7 @@ class Chunk(NamedTuple):
                 report_caught(error)
         nbytes = sum(_size_of_value(value) for outcome in outcomes for value in outcome.values)
         has_changed_state = memory.state.has_changed() or draws.have_happened()
-        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure, has_changed_state)
+        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure, has_changed_state, loaded)
 
 
 class Report(NamedTuple):
@@ -140,6 +147,7 @@ class Report(NamedTuple):
     warnings: list[tuple[str, str]]
     failure: str | None  # the node, if the last call has failed in a helper
     has_changed_state: bool
+    loaded: dict[str, bytes] | None  # `StepMemory.loaded`, if the worker's first call was here and has changed it
 
 
 def _size_of_value(value: Any) -> int:
@@ -289,9 +297,8 @@ class Sharer:
                 self._estimate(now - self._began_s, self._calls)
                 self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
             elif self._memory.first_call_s is None:
-                self._memory.first_call_s, self._memory.is_loaded = now - self._began_s, True
-                if not self._memory.state.has_changed(quickly=True):
-                    self._memory.state.watch_new_values()
+                self._memory.first_call_s = now - self._began_s
+                self._memory.end_first_call()
             self._begin_sample()
 
     def _estimate(self, seconds: float, calls: int) -> None:
@@ -426,6 +433,9 @@ class Sharer:
         except SerializationError:  # the function returns something that can be converted, but not pickled
             self._is_off = True
             return self._run_here(calls, offers, offer)
+        # Unless calls seed the generators again, a helper's first call must end where loading has ended here.
+        if report.loaded not in (None, self._memory.loaded) and internal.seeded_states() == self._memory.loaded:
+            return report._replace(has_changed_state=True)
         if report.has_changed_state or report.failure in (None, internal.node_info().id):
             return report
         # Another host may lack a file or package, so a call that has failed there is repeated here.
