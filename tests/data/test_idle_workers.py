@@ -109,6 +109,19 @@ def test_idle_actors_help_a_busy_one_and_are_released():
     until(lambda: not live_actors())
 
 
+class Staggered:
+    """Of eight blocks of 300 rows, the last is slow. One actor is free at once, and the others a little later."""
+
+    def __call__(self, row):
+        time.sleep(1.0 * (row["id"] % 300 == 0 and 0 < row["id"] < 2100))
+        return row | (slowly(row) if row["id"] >= 2100 else {"pid": 0})
+
+
+def test_actors_that_become_idle_later_all_help():
+    rows = data.range(2400, override_num_blocks=8).map(Staggered, concurrency=8).take_all()
+    assert len({row["pid"] for row in rows[2100:]}) == 8
+
+
 def test_an_error_among_helping_actors_names_its_row():
     with pytest.raises(KeyError) as caught:
         data.range(1000).map(SlowAtTheEnd, fn_constructor_args=(960,), concurrency=3).take_all()

@@ -380,7 +380,9 @@ class Sharer:
         unfinished = sum(offer.outcomes is None for offer in offers)
         nbytes = unfinished * chunk_bytes + sum(offer.nbytes for offer in offers)
         fits = len(offers) < 2 or nbytes < self._task.max_bytes
-        return fits and unfinished < self._offers_max and len(offers) - unfinished < UNREAD_MAX
+        # More actors may be lent at any time. Each is kept busy, and so is this one.
+        offers_max = max(self._offers_max, (self._helpers().capacity() or 0) + 1)
+        return fits and unfinished < offers_max and len(offers) - unfinished < UNREAD_MAX
 
     def _offer_remainder(self, offers: deque[_Offer], done: _Offer) -> None:
         """Offer the calls that a chunk has not made because it overran. None follow an error that ends the task."""
