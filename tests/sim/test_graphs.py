@@ -169,3 +169,17 @@ def test_transfers_that_were_quicker_than_estimated_do_not_keep_later_tasks_from
     sim.finish([sim.call("upload", 0.1, inputs=[sim.put(20 * MB)]) for _ in range(60)])
     sim.links.fetch = fetch
     assert sim.finish([sim.call("use", 2, inputs=[shard]) for shard in shards]) < 6  # of 24 on one host
+
+
+@pytest.mark.parametrize("later_s", [0.0, 1.0], ids=["before its readers release it", "afterwards"])
+def test_the_copies_of_a_freed_object_are_deleted_at_once(later_s):
+    sim = LinkedMesh(0, 3)
+    sim.finish([kept := sim.call("make", 0.01, MB, host=1), freed := sim.call("make", 0.01, MB, host=1)])
+    readers = [sim.call("use", 0.01, inputs=[kept, freed], host=host) for host in (2, 3)]
+    sim.finish(readers)
+    sim.wait(later_s)
+    for entry in (freed, *readers):
+        sim.main.core.references.drop(entry)
+    sim.carry_out_all(sim.main)
+    sim.wait(1.0)
+    assert [[*sim.hosts[node_id(host)].copies] for host in (2, 3)] == [[sim.main.core.references.oid(kept)]] * 2

@@ -1,4 +1,4 @@
-from zmesh._core.store.recycled_segments import SPARE_S, RecycledSegments
+from zmesh._core.store.recycled_segments import SPARE_S, STALE_S, RecycledSegments
 from zmesh._core.timers import Timers
 
 
@@ -57,6 +57,19 @@ def test_reused_segment_does_not_expire() -> None:
     assert rig.dropped == []
     rig.timers.tick(SPARE_S + 10.0)
     assert rig.dropped == [2]
+
+
+def test_only_stale_segments_make_up_for_a_new_one() -> None:
+    rig = Rig()
+    for segment in (1, 2, 3):
+        rig.spare_segments.keep(segment, 10, 0.0)
+    rig.spare_segments.keep(4, 10, 0.5)
+    rig.spare_segments.make_up_for(15, STALE_S - 0.1)
+    assert rig.dropped == []
+    rig.spare_segments.make_up_for(15, STALE_S)
+    assert rig.dropped == [1, 2]
+    rig.spare_segments.make_up_for(50, STALE_S)
+    assert rig.dropped == [1, 2, 3]
 
 
 def test_clear_drops_all_segments() -> None:

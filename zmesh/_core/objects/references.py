@@ -18,11 +18,11 @@ from zmesh._core.objects.borrowed_arguments import BorrowedArguments
 from zmesh._core.objects.catalog import Catalog
 from zmesh._core.objects.holds import HoldReporter, hold
 from zmesh._core.objects.read_ahead import ReadAhead
-from zmesh._core.records import Copy, Entry, Handle, Handles, Share, Spec, Task
+from zmesh._core.records import Copy, Entry, Handle, Handles, KnownCopies, Share, Spec, Task
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tickets import Tickets
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NodeID, ObjectID, PeerID, home_of, object_id, split_object_id
+from zmesh._wire.ids import NodeID, ObjectID, PeerID, home_of, node_peer, object_id, split_object_id
 from zmesh._wire.messages import (
     ERROR,
     FAILURE_STATUSES,
@@ -36,6 +36,7 @@ from zmesh._wire.messages import (
     Location,
     PackedArguments,
     Release,
+    ReleaseCopies,
     Resolve,
     Unpin,
 )
@@ -164,9 +165,16 @@ class References:
             self._release(self.oid(entry), share)
         elif status == STORED:
             self.free_segment(value, clean=share is None or share.clean)
+            if share is not None and share.copies is not None:
+                self._free_copies(self.oid(entry), share.copies)
             self._listener.entry_freed(entry, value)
         elif type(entry) is Handle:
             self._listener.handle_released(self.oid(entry), own=True)
+
+    def _free_copies(self, oid: ObjectID, copies: KnownCopies) -> None:
+        """Let the hosts of an object's readers reuse the memory of their copies now, instead of when those expire."""
+        for host in copies.used | copies.arriving:
+            Send.merge(self._effects, node_peer(host), ReleaseCopies([], [oid]), "final")
 
     def _release(self, oid: ObjectID, share: Share) -> None:
         if share.holds:

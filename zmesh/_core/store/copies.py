@@ -1,8 +1,9 @@
 """Local copies of remote objects. Each is fetched once, shared by this host's clients, and cached for a while.
 
-A copy's *users* are the clients that requested it and still need it. An unused copy stays until it expires or its space
-is needed. Objects are immutable, so a copy is never stale. _core/store/object_transfer.py and _runtime/network/bulk.py
-transfer the data. The runtime aborts transfers from a lost node, and reports each through `Copies.fetched`.
+A copy's *users* are the clients that requested it and still need it. An unused copy stays until it expires, its object
+is freed or its space is needed. Objects are immutable, so a copy is never stale. _core/store/object_transfer.py and
+_runtime/network/bulk.py transfer the data. The runtime aborts transfers from a lost node, and reports each through
+`Copies.fetched`.
 """
 
 from collections import OrderedDict
@@ -40,6 +41,7 @@ class HostCopy:
     unused_s: float = 0.0  # when the last user released the copy
     tries: int = 1
     requests: int = 0
+    is_freed: bool = False  # by its owner, so it is deleted as soon as it is unused
 
 
 class Copies:
@@ -149,7 +151,7 @@ class Copies:
     def release(self, peer: PeerID, objects: list[Any], now: float, final: Sequence[ObjectID] = ()) -> None:
         """Decrement a client's use count of each of these copies.
 
-        Unused ones in `final` are deleted if the client owns them. The others are the arguments of a finished call.
+        Those in `final` are freed if the client owns them. The others are the arguments of a finished call.
         """
         for oid, clean in objects:
             copy = self._copies.get(oid)
@@ -158,11 +160,14 @@ class Copies:
                 copy.users[peer] -= 1
                 if not copy.users[peer]:
                     self._remove_user(copy, peer, now)
-        copies = {oid: self._copies[oid] for oid in final if oid in self._copies and oid not in self._arguments}
+        for oid in final:
+            if oid in self._copies and oid.startswith(peer):
+                self._copies[oid].is_freed = True
+        copies = {oid: self._copies[oid] for oid in (*(oid for oid, _ in objects), *final) if oid in self._copies}
         unused = {oid: copy for oid, copy in copies.items() if not copy.users and copy.status != PENDING}
-        self._drop([oid for oid in unused if oid.startswith(peer)])
-        for oid, copy in unused.items():
-            if copy.requests == 1 and not oid.startswith(peer):
+        self._drop([oid for oid, copy in unused.items() if copy.is_freed])
+        for oid, copy in {oid: unused[oid] for oid in final if oid in unused}.items():
+            if copy.requests == 1 and not copy.is_freed and oid not in self._arguments:
                 self._arguments[oid] = copy.nbytes
                 self._argument_bytes += copy.nbytes
         while self._argument_bytes > ARGUMENT_BYTES_MAX:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from zmesh._core.timers import Timers
 
 SPARE_S = 30.0  # a spare segment is released after this time without reuse
+STALE_S = 1.0  # after this time, it is released to make up for a new segment of another size
 
 
 class RecycledSegments:
@@ -49,6 +50,15 @@ class RecycledSegments:
         if segment is not None:
             self._remove(segment)
         return segment
+
+    def make_up_for(self, size: int, now: float) -> None:
+        """Release about `size` bytes of stale segments, so that a change of sizes does not add to the memory in use."""
+        while size > 0 and self._spare:
+            segment, (stale_bytes, since) = next(iter(self._spare.items()))
+            if now < since + STALE_S:
+                break
+            size -= stale_bytes
+            self.drop(segment)
 
     def drop(self, segment: int) -> None:
         """Return a segment to the store."""

@@ -125,6 +125,7 @@ class FetchedCopies:
             message = error if result == FULL else f"{error}: {result}"
             self._core.copies.fetched(effect.oid, None, message, monotonic(), full=True)
 
+        self._spares.make_up_for(size, monotonic())
         crowded = self._segments.used_bytes + size > self._segments.accounting.capacity_bytes
         if crowded and not is_retry:
             self._crowded[effect.oid] = True

@@ -85,7 +85,8 @@ class ReleaseCopies:
     """Client to its own node: the client no longer needs the local copies of these remote objects.
 
     Each item of `objects` is `[ObjectID, clean]`, where `clean` has the same meaning as in Release. `final` lists
-    those that are unlikely to be read again, so that caching them all would waste memory.
+    those that are unlikely to be read again, so that caching them all would waste memory. An owner that frees an
+    object also sends that list to the other nodes on which its readers ran.
     """
 
     objects: list[tuple[ObjectID, bool]]
