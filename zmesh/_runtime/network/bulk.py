@@ -188,11 +188,15 @@ class Bulk:
         checked_s = 0.0
         while self._running:
             router, connections, handshakes = server.router, receiver.sockets(), self._authenticator.fileno()
-            poller = zmq.Poller()
-            for socket in (self._to_bulk.fileno(), handshakes, router, *connections):
+            poller, sealed = zmq.Poller(), server.sealed.router
+            for socket in (self._to_bulk.fileno(), handshakes, router, *connections, *filter(None, [sealed])):
                 poller.register(socket, zmq.POLLIN)
             self._authenticator.serve()  # its descriptor signals only after the socket has been found empty
-            while self._running and server.router is router and not receiver.sockets_changed:
+            while (
+                self._running
+                and (server.router, server.sealed.router) == (router, sealed)
+                and not receiver.sockets_changed
+            ):
                 has_timeouts = receiver.is_busy or self._segments.can_expire
                 interval_s = RECEIVING_INTERVAL_S if receiver.is_busy else CHECK_INTERVAL_S
                 ready = dict(poller.poll(int(interval_s * 1000) if has_timeouts else None))
@@ -201,6 +205,8 @@ class Bulk:
                     self._authenticator.serve()
                 if router in ready:
                     server.read_requests()
+                if sealed in ready:
+                    server.sealed.drain()
                 for socket in ready:
                     if socket in connections:
                         receiver.read(*connections[socket], socket)

@@ -1,7 +1,10 @@
 """The wire format of object transfer messages. The first byte of each message is its type.
 
     receiver to server   REQUEST, object, segment, offset, length, whether a referral is forbidden
-    server to receiver   CHUNK, object, offset, whether it is compressed | the data
+                         SEALED_REQUEST, the same fields; its chunk may take the connection of sealed.py
+                         GRANT, which asks for such a connection
+    server to receiver   GRANT, port, key, token
+                         CHUNK, object, offset, whether it is compressed | the data
                          REFERRAL, object, NodeIDs of other nodes that serve it, the best first
                          ERROR or STORE_FULL, object, the error message
 
@@ -20,9 +23,11 @@ FRAME_BYTES_MAX = 2 * CHUNK_BYTES
 MESSAGES_MAX = 32  # maximum number of messages read from one socket before moving on to the next
 
 REQUEST, CHUNK, REFERRAL, ERROR, STORE_FULL = b"R", b"C", b"S", b"E", b"F"
+SEALED_REQUEST, GRANT = b"Q", b"K"  # releases before 0.5.0 ignore these
 
 REQUEST_FRAME = struct.Struct(f">c{OBJECT_ID_BYTES}sQQQ?")
 CHUNK_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}sQB")
+GRANT_FRAME = struct.Struct(">cH16s32s")  # the token is in hexadecimal digits
 STATUS_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}s")  # header of REFERRAL, ERROR and STORE_FULL
 
 
@@ -34,6 +39,7 @@ class ChunkRequest:
     offset: int
     length: int
     forbids_referral: bool
+    may_be_sealed: bool = False
 
 
 @functools.cache

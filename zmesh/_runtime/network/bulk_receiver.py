@@ -17,9 +17,12 @@ from zmesh._runtime.network.bulk_segments import Segments
 from zmesh._runtime.network.bulk_server import BulkServer
 from zmesh._runtime.network.curve import CurveKeys
 from zmesh._runtime.network.mesh_sockets import ROUTING_ID, Dialled, open_client
+from zmesh._runtime.network.sealed_links import SealedLinks
 from zmesh._runtime.network.tcp import DONTWAIT, endpoint
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
+
+_SEALED_LANE = -1
 
 
 class _TunnelledMessage:
@@ -52,7 +55,6 @@ class BulkReceiver:
     Attributes:
         received_bytes: The number of object bytes received, after decompression.
         own_key: This node's server key. It also serves as a fallback if this node does not have a member's key.
-        sockets_changed: Whether the result of `sockets` has changed since its last call.
     """
 
     def __init__(
@@ -71,7 +73,7 @@ class BulkReceiver:
         self._is_guest = is_guest
         self.received_bytes = 0
         self.own_key = keys[0]
-        self.sockets_changed = True
+        self._links_changed = True
         self._context = context
         self._me = me
         self._keys = {key.id: key for key in keys}
@@ -91,6 +93,7 @@ class BulkReceiver:
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
         self._effects: list[Ask | Finished | Measured] = []
         self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
+        self._sealed = SealedLinks(context, lambda node: self._receiver.reconnected(node, monotonic()))
 
     # Members and connections.
 
@@ -132,17 +135,25 @@ class BulkReceiver:
         """Return whether a member's object transfer port was found unreachable. Any thread may call this."""
         return node in self._blocked
 
+    @property
+    def sockets_changed(self) -> bool:
+        """Whether the result of `sockets` has changed since its last call."""
+        return self._links_changed or self._sealed.have_changed
+
+    def _all_links(self) -> dict[tuple[NodeID, int], Dialled]:
+        return self._links | {(node, _SEALED_LANE): link.dialled for node, link in self._sealed.links.items()}
+
     def sockets(self) -> dict[Any, tuple[NodeID, int]]:
         """Return the sockets to poll, as a dict of {socket: (node, connection index)}.
 
         When a socket is readable, pass it to `read`.
         """
-        self.sockets_changed = False
-        return {socket: key for key, link in self._links.items() for socket in (link.socket, link.monitor)}
+        self._links_changed = self._sealed.have_changed = False
+        return {socket: key for key, link in self._all_links().items() for socket in (link.socket, link.monitor)}
 
     def close(self) -> None:
         """Close all connections immediately."""
-        for link in self._links.values():
+        for link in self._all_links().values():
             link.close()
 
     def _dial(self, node: NodeID, lane: int, address: Address) -> Dialled | None:
@@ -155,17 +166,18 @@ class BulkReceiver:
         socket.routing_id = ROUTING_ID + self._me + bytes([lane])
         socket.sndhwm = socket.rcvhwm = 0
         self._links[node, lane] = link
-        self.sockets_changed = True
+        self._links_changed = True
         with contextlib.suppress(zmq.ZMQError):
             socket.connect(endpoint(host, port + 2))
         return link
 
     def _hang_up(self, node: NodeID) -> None:
         self._blocked.pop(node, None)
+        self._sealed.forget(node)
         for lane in range(self._lanes):
             if (link := self._links.pop((node, lane), None)) is not None:
                 link.close()
-                self.sockets_changed = True
+                self._links_changed = True
 
     # Transfers.
 
@@ -182,7 +194,7 @@ class BulkReceiver:
         The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
         local segment's memory.
         """
-        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
+        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes, 1 + len(self._addresses))
         wire.keep_buffers()
         self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
         self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)
@@ -208,6 +220,7 @@ class BulkReceiver:
                 elif isinstance(effect, Finished):
                     self._finish(effect)
                 else:
+                    self._sealed.rate = effect.rate
                     self._to_loop.stage(functools.partial(self._owner.on_bandwidth_measured, effect.rate))
 
     def _request_chunk(self, ask: Ask) -> None:
@@ -232,6 +245,8 @@ class BulkReceiver:
         if not link.connected and ask.node in self._blocked:
             self._tunnel(ask.node, request)
             return
+        if self._sealed.may_carry(ask, link.socket):
+            request = wire.SEALED_REQUEST + request[1:]
         with contextlib.suppress(zmq.ZMQError):
             link.socket.send(request, DONTWAIT)
 
@@ -251,6 +266,10 @@ class BulkReceiver:
 
     def read(self, node: NodeID, lane: int, socket: Any) -> None:
         """Handle the replies of one connection unless it has been closed, and its events if `socket` is its monitor."""
+        if lane == _SEALED_LANE:
+            for header, data in self._sealed.read(node):
+                self._receive_chunk(node, header, data)
+                self.run_effects()
         link = self._links.get((node, lane))
         if link is None:
             return
@@ -274,8 +293,9 @@ class BulkReceiver:
                 return
             has_payload = socket.getsockopt(zmq.RCVMORE)
             if header[:1] == wire.CHUNK and len(header) == wire.CHUNK_HEADER.size and has_payload:
-                _, oid, offset, is_compressed = wire.CHUNK_HEADER.unpack(header)
-                self._receive_chunk(node, socket, oid, offset, bool(is_compressed))
+                self._receive_chunk(node, header, memoryview(socket.recv(DONTWAIT, copy=False)))
+            elif header[:1] == wire.GRANT and len(header) == wire.GRANT_FRAME.size and node in self._addresses:
+                self._sealed.connect(node, self._addresses[node][0], header)
             elif len(header) >= wire.STATUS_HEADER.size:
                 kind, oid = wire.STATUS_HEADER.unpack_from(header)
                 body = header[wire.STATUS_HEADER.size :]
@@ -289,14 +309,15 @@ class BulkReceiver:
                 socket.recv(DONTWAIT)
             self.run_effects()
 
-    def _receive_chunk(self, node: NodeID, socket: Any, oid: ObjectID, offset: int, is_compressed: bool) -> None:
-        """Read one chunk into its segment. An unexpected chunk, or one of the wrong length, is dropped."""
+    def _receive_chunk(self, node: NodeID, header: bytes, frame: memoryview) -> None:
+        """Write one chunk into its segment. An unexpected chunk, or one of the wrong length, is dropped."""
+        _, oid, offset, is_compressed = wire.CHUNK_HEADER.unpack(header)
         mapped = self._segments.objects.get(oid)
         if mapped is None or mapped.received is None or offset in mapped.received or not 0 <= offset < mapped.nbytes:
             return
         if offset % mapped.chunk_bytes:
             return
-        length, frame = min(mapped.chunk_bytes, mapped.nbytes - offset), memoryview(socket.recv(DONTWAIT, copy=False))
+        length = min(mapped.chunk_bytes, mapped.nbytes - offset)
         try:
             chunk = memoryview(lz4.block.decompress(frame, uncompressed_size=length)) if is_compressed else frame
         except lz4.block.LZ4BlockError:

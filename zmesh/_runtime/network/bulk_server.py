@@ -15,6 +15,7 @@ from zmesh._runtime.network.bulk_owner import BulkOwner
 from zmesh._runtime.network.bulk_segments import Mapped, Segments
 from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, secure_server
 from zmesh._runtime.network.mesh_sockets import ROUTING_ID
+from zmesh._runtime.network.sealed import SealedServer
 from zmesh._runtime.network.tcp import DONTWAIT, cannot_listen, listen, rebind, receive, tune
 from zmesh._runtime.store.extents import Extent
 from zmesh._runtime.store.server import Unavailable
@@ -72,6 +73,7 @@ class BulkServer:
         self._members: dict[NodeID, bool] = {}  # whether each is a remote client's node
         # Chunk requests that are waiting for the event loop thread to locate their object.
         self._opening: dict[ObjectID, list[ChunkRequest]] = {}
+        self.sealed = SealedServer(context, authenticator, host)
         self.router: Any = None
         self._bind(key)
 
@@ -105,6 +107,7 @@ class BulkServer:
         """Stop redirecting chunk requests to a node that has died."""
         self._members.pop(node, None)
         self._server.node_gone(node)
+        self.sealed.revoke(node)
 
     def check_timeouts(self, now: float) -> None:
         """Expire the records of which nodes have fetched which objects."""
@@ -113,6 +116,7 @@ class BulkServer:
     def close(self) -> None:
         """Close the socket immediately."""
         self.router.close(linger=0)
+        self.sealed.close()
 
     # Requests.
 
@@ -137,8 +141,12 @@ class BulkServer:
     def _on_request(self, client: bytes, frame: bytes) -> None:
         if len(frame) == wire.REQUEST_FRAME.size:
             kind, oid, segment, offset, length, forbids_referral = wire.REQUEST_FRAME.unpack(frame)
-            if kind == wire.REQUEST and length <= CHUNK_BYTES:
-                self._serve(oid, segment, ChunkRequest(client, offset, length, forbids_referral))
+            if kind in (wire.REQUEST, wire.SEALED_REQUEST) and length <= CHUNK_BYTES:
+                self._serve(oid, segment, ChunkRequest(client, offset, length, forbids_referral, kind != wire.REQUEST))
+        elif (
+            frame == wire.GRANT and _node_of(client) in self._members and (grant := self.sealed.grant(_node_of(client)))
+        ):
+            self._send(client, grant)
 
     def _serve(self, oid: ObjectID, segment: int, request: ChunkRequest) -> None:
         mapped = self._segments.objects.get(oid)
@@ -162,7 +170,7 @@ class BulkServer:
             return
         # Redirect the request to another node that has fetched the object, if possible. Remote clients' nodes are
         # excluded, because they cannot pass the object on to other nodes.
-        receiver, is_guest = client[1 : 1 + NODE_ID_BYTES], self._port is None
+        receiver, is_guest = _node_of(client), self._port is None
         can_pass_on = self._members.get(receiver) is False if is_guest else client[:1] == ROUTING_ID
         if not request.forbids_referral and mapped.original and can_pass_on:
             share = mapped.nbytes / max(1, request.length * len(self._members))
@@ -234,6 +242,8 @@ class BulkServer:
         self.sent_bytes += request.length
         header = wire.CHUNK_HEADER.pack(wire.CHUNK, oid, request.offset, mapped.compress)
         payload = lz4.block.compress(chunk, store_size=False) if mapped.compress else chunk
+        if request.may_be_sealed and self.sealed.send(_node_of(request.client), header, payload):
+            return
         # A copy's segment may be reused before ZeroMQ has sent the chunk.
         self._send(request.client, header, payload, copy=not (mapped.original or type(chunk.obj) is bytes))
 
@@ -251,6 +261,10 @@ class BulkServer:
             for frame in frames[:-1]:
                 self.router.send(frame, _MORE)
             self.router.send(frames[-1], DONTWAIT, copy=copy)
+
+
+def _node_of(client: bytes) -> NodeID:
+    return client[1 : 1 + NODE_ID_BYTES]
 
 
 def _is_split(request: ChunkRequest) -> bool:

@@ -16,6 +16,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh.exceptions import ConfigError
 
 _DOMAIN = b"zmesh"
+TOKEN_DOMAIN = b"zmesh-token"  # of sockets that admit a connection by a token; see sealed.py
 _ZAP = "inproc://zeromq.zap.01"
 _DONTWAIT = int(zmq.DONTWAIT)
 _IN = int(zmq.POLLIN)
@@ -62,10 +63,15 @@ def check_library() -> None:
 
 
 class ZapAuthenticator:
-    """Accepts connections that use one of the mesh's client keys, and denies all other connections."""
+    """Accepts connections that use one of the mesh's client keys, and denies all other connections.
+
+    Attributes:
+        tokens: Each admits one connection to a socket of TOKEN_DOMAIN. `admits` accepts no message from that.
+    """
 
     def __init__(self, context: Any, keys: list[CurveKeys]) -> None:
         self._accepted: dict[bytes, str] = {}  # mesh key IDs, by 32-byte public client key
+        self.tokens: set[bytes] = set()
         self.denied = 0
         self._socket = context.socket(zmq.REP)
         self._socket.linger = 0
@@ -93,7 +99,12 @@ class ZapAuthenticator:
                 key_id = self._accepted.get(client_key)
                 if (version, domain, mechanism) == (b"1.0", _DOMAIN, b"CURVE") and key_id is not None:
                     status, text, user_id = b"200", b"OK", key_id.encode()
-            if not user_id:
+            elif (
+                len(request) == 8 and (request[2], request[5]) == (TOKEN_DOMAIN, b"PLAIN") and request[7] in self.tokens
+            ):
+                self.tokens.remove(request[7])
+                status, text = b"200", b"OK"
+            if status != b"200":
                 self.denied += 1
             self._socket.send_multipart([b"1.0", request_id, status, text, user_id, b""], _DONTWAIT)
         return False
