@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import os
 import pathlib
+import re
 import signal
 import sqlite3
 import sys
@@ -765,24 +766,48 @@ def test_files_on_a_host_of_an_earlier_release_are_named_and_those_of_its_progra
         assert {name: host for name, (host, _) in found.items()} == {"old": "host-2", "new": "host-1"}
 
 
-@pytest.mark.expects_warnings("files.several_versions")
-@pytest.mark.parametrize("is_new", [False, True])
-def test_the_write_ahead_log_of_each_host_gets_its_database(cluster, is_new):
-    project = Project(cluster)
-    create = "import sqlite3\ndb = sqlite3.connect('r.db')\n"
-    create += "db.executescript('pragma journal_mode=wal; create table if not exists t(host)')\ndb.close()\n"
-    code = """
+CREATE_DATABASE = """
+import sqlite3
+db = sqlite3.connect(NAME)
+db.executescript("pragma journal_mode=wal; create table if not exists t(host)")
+db.close()
+"""
+INSERT_ON_TWO_HOSTS = """
 import sqlite3
 
 def insert(host):
-    sys.kept = db = sqlite3.connect("r.db")
+    sys.kept = db = sqlite3.connect(NAME)
     db.execute("insert into t values (?)", (host,))
     db.commit()
 
 zmesh.get([on(host, insert).remote(host) for host in (1, 2)])
 """
-    project.run("" if is_new else create)
-    assert "r.db" in project.run(create + code if is_new else code)
-    for name, rows in ("r.db", []), ("r.host-1.db", [(1,)]), ("r.host-2.db", [(2,)]):
-        with contextlib.closing(sqlite3.connect(project.here / name)) as db:
-            assert db.execute("select * from t").fetchall() == rows
+
+
+def rows_in(path):
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        return db.execute("select * from t").fetchall()
+
+
+@pytest.mark.expects_warnings("files.several_versions")
+@pytest.mark.parametrize(("is_new", "suffix"), [(False, ".db"), (True, ".db"), (False, "")])
+def test_the_write_ahead_log_of_each_host_gets_its_database(cluster, is_new, suffix):
+    project, name = Project(cluster), f"NAME = 'r{suffix}'"
+    project.run(name + CREATE_DATABASE * (not is_new))
+    for _ in range(2):
+        assert f"r{suffix}" in project.run(name + CREATE_DATABASE * is_new + INSERT_ON_TWO_HOSTS)
+    assert rows_in(project.here / f"r{suffix}") == []
+    for host in (1, 2):
+        databases = [path for path in project.here.glob(f"r.host-{host}*") if path.name[-4:] not in ("-wal", "-shm")]
+        assert databases
+        assert all(rows_in(path) == [(host,)] for path in databases)
+
+
+@pytest.mark.expects_warnings("files.conflict")
+def test_a_write_ahead_log_that_goes_to_the_cache_gets_its_database(cluster):
+    project, name = Project(cluster), "NAME = 'r.db'"
+    project.run(name + CREATE_DATABASE)
+    err = project.run(name + INSERT_ON_TWO_HOSTS + "kept = open(NAME, 'r+b')\nzmesh.shutdown()")
+    returned = re.search(r"kept as (\S+)/host-./r.db", err)[1]
+    assert [rows_in(f"{returned}/host-{host}/r.db") for host in (1, 2)] == [[(1,)], [(2,)]]
+    assert rows_in(project.here / "r.db") == []

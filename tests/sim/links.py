@@ -47,8 +47,7 @@ class Links:
     def fetch(self, host, oid, nbytes, origin):
         link = self.links[host]
         self.links[origin].complete[oid], self.sizes[oid] = True, nbytes
-        chunk_bytes = link.receiver.chunk_bytes(nbytes, len(self.links))
-        link.receiver.start(oid, 1, nbytes, origin, self.clock.now, chunk_bytes)
+        link.receiver.start(oid, 1, nbytes, origin, self.clock.now, link.receiver.chunk_bytes(nbytes))
         if not link.is_polling:
             self._poll(host)
         self._run(host)

@@ -55,16 +55,9 @@ def test_several_slow_hosts_in_a_row_are_bypassed(positions):
 def test_many_small_objects_are_not_split_before_the_link_is_measured():
     receiver, sizes = Receiver([], reachable=lambda node: True), []
     for number in range(100):
-        sizes.append(receiver.chunk_bytes(200_000, 8))
+        sizes.append(receiver.chunk_bytes(200_000))
         receiver.start(b"%028d" % number, 1, 200_000, b"host0000", 0.0, sizes[-1])
     assert sizes[0] < 200_000 <= min(sizes[50:])
-
-
-@pytest.mark.parametrize(
-    ("megabytes", "hosts", "kib"), [(500, 7, 1024), (500, 64, 128), (15, 7, 128), (4000, 300, 256)]
-)
-def test_a_first_object_has_large_chunks_only_if_they_still_fill_a_chain(megabytes, hosts, kib):
-    assert Receiver([], reachable=lambda node: True).chunk_bytes(megabytes * MB, hosts) == kib << 10
 
 
 def test_trials_take_little_of_a_slow_link():

@@ -26,8 +26,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 # at a time, so a larger frame would delay all the frames behind it.
 CHUNK_BYTES = 1024 * 1024
 # Each host in a chain delays the next by one chunk. A chunk is therefore what the link carries in CHUNK_S, unless that
-# is tiny or would split the object into more than CHUNKS_MAX, or CHUNKS_PER_HOST_MAX for each host.
-CHUNK_BYTES_MIN, CHUNK_S, CHUNKS_MAX, CHUNKS_PER_HOST_MAX = 32 * 1024, 0.005, 8192, 64
+# is tiny or would split the object into more than CHUNKS_MAX.
+CHUNK_BYTES_MIN, CHUNK_S, CHUNKS_MAX = 32 * 1024, 0.005, 8192
 # Until the link is measured, an object is split into this many chunks of at most this size, which suits any link.
 FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX = 64, 128 * 1024
 CHAIN_CHUNKS_PER_HOST = 2  # with fewer chunks than this for each host of the mesh, a binary tree is faster
@@ -167,11 +167,11 @@ class Receiver:
         # When the latest chunk from each source was requested, and when it arrived.
         self._last_chunk: dict[NodeID, tuple[float, float]] = {}
 
-    def chunk_bytes(self, nbytes: int, hosts: int) -> int:
+    def chunk_bytes(self, nbytes: int) -> int:
         """Return the best chunk size for an object, a power of two. One of two chunks or less is not split."""
         batch_bytes = nbytes * (1 + len(self.transfers))  # many objects fill a chain without being split
         wanted = int(self._meter.rate * CHUNK_S) or min(batch_bytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
-        wanted = max(wanted, nbytes // min(CHUNKS_MAX, CHUNKS_PER_HOST_MAX * hosts), CHUNK_BYTES_MIN)
+        wanted = max(wanted, nbytes // CHUNKS_MAX, CHUNK_BYTES_MIN)
         size = 1 << (wanted.bit_length() - 1)
         return min(CHUNK_BYTES, size if nbytes > 2 * size else 2 * size)
 

@@ -159,7 +159,9 @@ def digest_of(path: str, nbytes: int = sys.maxsize) -> str:
 
 def names_for_host(path: str, host: str) -> Iterator[str]:
     """Yield the paths under which a host's version of a file may be kept: a.HOST.txt, a.HOST.2.txt, and so on."""
-    stem, suffix = os.path.splitext(path)
+    main = re.sub(f"({wal.LOG}|{wal.INDEX}|{wal.JOURNAL})$", "", path)  # SQLite appends these to the whole name
+    stem = os.path.splitext(main)[0]
+    suffix = path.removeprefix(stem)
     host = re.sub(r"[^\w.-]", "_", host)
     yield f"{stem}.{host}{suffix}"
     for number in itertools.count(2):

@@ -8,7 +8,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-LOG, INDEX = "-wal", "-shm"
+LOG, INDEX, JOURNAL = "-wal", "-shm", "-journal"
 
 
 @contextlib.contextmanager

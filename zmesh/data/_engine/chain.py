@@ -42,14 +42,11 @@ from zmesh.data._engine.task_context import (
     column_reports,
     last_file,
 )
+from zmesh.runtime_context import get_runtime_context
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
-READ_AHEAD_MARGIN = 8  # a table is fed early only if the output of each row could be this many times larger
+READ_AHEAD_MARGIN = 8  # a slice is fed early only if the output of each row could be this many times larger
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
-
-
-class MispredictedError(Exception):
-    """The output has grown so suddenly that a table that was fed early may belong to the next block."""
 
 
 @dataclass(frozen=True)  # no slots, because they slow down pickling
@@ -90,13 +87,7 @@ class _ChainInput:
     """
 
     def __init__(
-        self,
-        tables: Iterable[Table | Frame],
-        steps: Sequence[Step],
-        task: TaskContext,
-        rows_max: int | None,
-        *,
-        may_predict: bool,
+        self, tables: Iterable[Table | Frame], steps: Sequence[Step], task: TaskContext, rows_max: int | None
     ) -> None:
         self._tables, self._start, self._block_bytes, self._max_bytes = (
             tables,
@@ -116,20 +107,20 @@ class _ChainInput:
         has_helpers = any(step.shares_batches for step in steps)
         self._size_of = allocators.copied_size_of if has_helpers else allocators.size_of
         self._row_bytes = 0.0  # the output for each input row, when no input was last pending
-        self._predicted_bytes_max = math.inf  # up to this output, it was right to feed tables early
-        self._may_predict, self._has_mispredicted = may_predict, False
+        self._predicted_bytes_max = math.inf  # up to this output, the slices that were fed early are the right ones
+        self._has_mispredicted = False
         self.output_bytes = 0
         self.rest: int | None = None
 
     def __iter__(self) -> Iterator[Any]:
         skip_rows = self._start  # earlier tasks have already processed these
-        fed_rows = slices = 0
+        fed_rows = 0
         slice_rows = max(self._first_slice_rows, self._batch_rows)
         for table in computed(self._tables) if self._may_slice else self._tables:
             if skip_rows and skip_rows >= len(table):
                 skip_rows -= len(table)
                 continue
-            yield from self._barriers(fed_rows, 0, is_small=slices < 2)
+            yield from self._barriers(fed_rows, 0)
             if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._stop_at_bytes:
                 self.rest = self._start + fed_rows
                 return
@@ -139,30 +130,28 @@ class _ChainInput:
                 fed_rows += len(remaining)
                 yield remaining
                 continue
-            slices = 0
             while len(remaining):
                 grown_rows = self._whole_batches(slice_rows * GROWTH)
-                yield from self._barriers(
-                    fed_rows, len(remaining), is_small=not slices and len(remaining) <= grown_rows
-                )
+                yield from self._barriers(fed_rows, min(grown_rows, len(remaining)))
                 if self.output_bytes >= self._stop_at_bytes:
                     self.rest = self._start + fed_rows
                     return
                 slice_rows = grown_rows if is_reading_ahead() else self._next_slice_rows(slice_rows, fed_rows)
                 yield remaining.slice(0, slice_rows)
                 fed_rows += min(slice_rows, len(remaining))
-                remaining, slices = remaining.slice(slice_rows), slices + 1
+                remaining = remaining.slice(slice_rows)
 
-    def _barriers(self, fed_rows: int, rows: int, *, is_small: bool) -> Iterator[Any]:
-        """Hold up a step that reads ahead, unless its pending output is too small to affect the next `rows` rows.
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether the block ends where it would in another attempt, which feeds no slice early."""
+        return not self._has_mispredicted or self.output_bytes < self._block_bytes
 
-        Args:
-            is_small: The table takes one slice, as a small file does. A larger one has enough calls of its own.
-        """
+    def _barriers(self, fed_rows: int, rows: int) -> Iterator[Any]:
+        """Hold up a step that reads ahead, unless its pending output is too small to affect the next `rows` rows."""
         while is_reading_ahead():
             bytes_max = min(self._predicted_bytes_max, self._block_bytes * fed_rows / max(1, fed_rows + rows))
-            fits = 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max
-            if fits and is_small and self._may_predict:
+            is_small = 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max
+            if is_small and not get_runtime_context().get_attempt_number():
                 self._predicted_bytes_max = bytes_max
                 return
             yield BARRIER
@@ -179,15 +168,13 @@ class _ChainInput:
                 total_bytes, buffered_bytes = total_bytes + part_bytes, buffered_bytes + part_bytes
                 self.output_bytes = max(self.output_bytes, total_bytes)
                 self._has_mispredicted |= self.output_bytes >= self._predicted_bytes_max
-                if self._has_mispredicted and self.output_bytes >= self._block_bytes:
-                    raise MispredictedError
                 while buffered_bytes > self._max_bytes and len(buffered) > 1:
                     ends = list(itertools.accumulate(entry.bytes for entry in buffered))
                     count = max(1, bisect.bisect_right(ends, self._block_bytes))
                     buffered_bytes -= ends[count - 1]
                     yield _pop_concatenated(buffered, count)
         table = part = None  # release the memory before the next steps run
-        self._predicted_bytes_max, self._has_mispredicted = math.inf, False
+        self._predicted_bytes_max = math.inf
         yield _pop_concatenated(buffered, len(buffered))
 
     def _split_if_large(self, table: Table | Frame) -> Iterator[tuple[Any, int]]:
@@ -231,20 +218,15 @@ def run_chain(
     rows_max: int | None,
     *,
     keeps: bool = False,
-    may_predict: bool = False,
 ) -> Any:
     """Run steps over tables, and return the last block and a `TaskResult`. Earlier blocks are stored.
 
     Args:
         rows_max: Stop after this many rows.
         keeps: Store the last block too, and return None in its place.
-        may_predict: Feed small tables to a step that reads ahead, if the block is far from full.
-
-    Raises:
-        MispredictedError: Only with `may_predict`. Nothing has been stored or written.
     """
     started_at = time.perf_counter()
-    source = _ChainInput(tables, steps, task, rows_max, may_predict=may_predict)
+    source = _ChainInput(tables, steps, task, rows_max)
     outputs: list[Block] = []
     last = None
     with collect_diagnostics() as diagnostics:
@@ -259,6 +241,7 @@ def run_chain(
                     error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
             raise
     assert last is not None
+    keeps = keeps or not source.is_reproducible
     if diagnostics.skipped and not (outputs or len(last)):
         report_caught("all rows of a block were skipped because of errors")
     outputs.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))

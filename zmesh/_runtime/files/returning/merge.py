@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 
+from zmesh._base import record_locks
 from zmesh._runtime.files import copies, related, wal
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.copies import RETURNED, Kind
@@ -80,6 +81,10 @@ class Merge:
                     )
                 elif version.conflict:
                     self._set_aside(version)
+        for version in self._versions:
+            if version.path.endswith(wal.LOG) and (version.is_renamed or version.conflict):
+                with noting_errors(version):
+                    self._add_database(version)
         self._apply_deletions([version for group in agreed for version in group if not version.change.holds_data])
         self._record()
 
@@ -180,12 +185,10 @@ class Merge:
                     if not os.path.lexists(path):
                         os.rename(version.staged, path)
                     version.path, version.is_renamed = path, is_renamed
-                for version in own if is_renamed else ():
-                    self._add_database(version)
 
     def _add_database(self, log: Version) -> None:
         """Put a copy of an unchanged database beside a host's write-ahead log, which SQLite would otherwise delete."""
-        name, target = log.change.name.removesuffix(wal.LOG), log.path.removesuffix(wal.LOG)
+        name, target = copies.original_name(log.change.name).removesuffix(wal.LOG), log.path.removesuffix(wal.LOG)
         if not os.path.lexists(target) and self._conflicts.is_as_on_hosts(name, [log]):
             _copy_durably(self._resolved(name), target)
 
@@ -323,8 +326,11 @@ def _move(source: str, target: str) -> str:
 
 
 def _copy_durably(source: str, target: str) -> None:
-    with open(shutil.copy2(source, target), "rb") as file:
-        os.fsync(file.fileno())
+    with record_locks.reading(source) as original, open(target, "wb") as copy:
+        shutil.copyfileobj(original, copy)
+        copy.flush()
+        os.fsync(copy.fileno())
+    shutil.copystat(source, target)
 
 
 def _merged_mode(path: str, version: Version) -> int:

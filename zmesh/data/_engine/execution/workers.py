@@ -4,7 +4,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -15,7 +14,7 @@ from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST, HostHealth
 from zmesh.actor import kill
 from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.chain import MispredictedError, TaskResult, count_live_hosts, run_chain
+from zmesh.data._engine.chain import TaskResult, count_live_hosts, run_chain
 from zmesh.data._engine.execution.dependencies import libraries_of
 from zmesh.data._engine.execution.idle_actors import BorrowedActors, Loan, lend
 from zmesh.data._engine.execution.settings import (
@@ -33,15 +32,6 @@ from zmesh.remote_function import remote
 
 TASK_RETRIES = 3  # also for actors, because one batch may crash every actor that processes it
 STARTUP_GRACE_S = 5.0  # how long the first actor waits for the others, which may never get resources
-
-
-def _run_shared(
-    steps: Sequence[Step], load: Callable[[], Any], task: TaskContext, rows_max: int | None, *, keeps: bool = False
-) -> Any:
-    """Run a chain whose steps may read ahead. Start again without that if it could change where the block ends."""
-    with suppress(MispredictedError):
-        return run_chain(steps, load(), task, rows_max, keeps=keeps, may_predict=True)
-    return run_chain(steps, load(), task, rows_max, keeps=keeps)
 
 
 class ChainActor:
@@ -68,9 +58,7 @@ class ChainActor:
         # The instance's variables are not watched, because any actor of a pool may get any rows.
         memories = {0: StepMemory()} if loans and self._steps[0].may_share_calls else {}
         with sharing_calls(self._steps, task, partial(BorrowedActors, *loans), memories):
-            return _run_shared(
-                self._steps, partial(load_pieces, parts, tables), task, self._rows_max, keeps=self._keeps
-            )
+            return run_chain(self._steps, load_pieces(parts, tables), task, self._rows_max, keeps=self._keeps)
 
 
 @dataclass(slots=True, eq=False)
@@ -96,7 +84,7 @@ class ChainFunction:
         if isinstance(parts, Chunk):
             return parts.run(self.steps, self.memories[parts.step], is_helper=True), None
         with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
-            return _run_shared(self.steps, partial(load_pieces, parts, tables), task, self.rows_max)
+            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
 
 
 class TaskPool:
