@@ -1,5 +1,7 @@
 """Reseeding a forked worker is not mistaken for the program's seeding, and watching a stream does not change it."""
 
+import random
+
 import numpy as np
 import pytest
 
@@ -24,7 +26,26 @@ def test_reseeding_reaches_a_holder_of_the_global_generator_and_is_no_seeding():
         generators.reseed()
         drawn.add(holder.random())
     seeded_generators.note_seeding({"random": seeded_generators.states()["random"]})
-    assert (len(drawn), seeded_generators.any_seeded()) == (3, False)
+    assert (len(drawn), seeded_generators.seeded_states()) == (3, {})
+
+
+@pytest.mark.parametrize(("excess", "is_seeded"), [(-16, False), (4, True)])
+def test_very_many_draws_from_random_count_as_seeding(excess, is_seeded):
+    before = seeded_generators.states()
+    random.randbytes(seeded_generators.DRAWN_BYTES_MAX + excess)
+    seeded_generators.note_seeding(before)
+    assert ("random" in seeded_generators.seeded_states()) == is_seeded
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("excess", "is_seeded"), [(-1, True), (0, False)])
+def test_a_very_large_seed_of_torch_counts_as_its_own(excess, is_seeded):
+    torch = pytest.importorskip("torch")
+    with torch.random.fork_rng():
+        before = seeded_generators.states()
+        torch.manual_seed(seeded_generators.TORCH_SEED_MAX + excess)
+        seeded_generators.note_seeding(before)
+        assert ("torch" in seeded_generators.seeded_states()) == is_seeded
 
 
 def test_watching_a_stream_leaves_its_numbers_unchanged():

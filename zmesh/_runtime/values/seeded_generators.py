@@ -32,14 +32,13 @@ def note_seeding(before: dict[str, Any]) -> None:
             _seeded.add(name)
 
 
-def any_seeded() -> bool:
-    """Return whether `note_seeding` has found any."""
-    return bool(_seeded)
+def _states_if_seeded() -> dict[str, Any]:
+    return {name: state for name, state in states().items() if name in _seeded} if _seeded else {}
 
 
 def seeded_states() -> dict[str, bytes]:
-    """Return the states of those, in a form that can be compared between workers."""
-    return {name: _as_bytes(name, state) for name, state in states().items() if name in _seeded} if _seeded else {}
+    """Return the states of the seeded generators, in a form that can be compared between workers."""
+    return {name: _as_bytes(name, state) for name, state in _states_if_seeded().items()}
 
 
 def restore(saved: dict[str, Any]) -> None:
@@ -52,7 +51,7 @@ class Draws:
     """Tells whether code has continued the stream of such a generator since this was created."""
 
     def __init__(self) -> None:
-        self._states = {name: state for name, state in states().items() if name in _seeded} if _seeded else {}
+        self._states = _states_if_seeded()
         if "numpy.random" in self._states and _seed_of("numpy.random") is None:
             sys.modules["numpy.random"].get_bit_generator().__init__()  # so that the next `seed` leaves a trace
             restore({"numpy.random": self._states["numpy.random"]})

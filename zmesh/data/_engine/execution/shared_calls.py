@@ -117,12 +117,14 @@ class Chunk(NamedTuple):
         """Make calls until the chunk ends or overruns, or one fails."""
         memory.state.extend()
         step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
-        draws, loaded, unloaded = internal.Draws(), None, memory.loaded or internal.seeded_states()
+        draws, loaded = internal.Draws(), None
+        unloaded = internal.seeded_states() if memory.loaded is None else None
         with collect_diagnostics() as diagnostics:
             for outcome in (outcome for run in self.inputs for outcome in step.outcomes(run, self.task)):
                 if memory.loaded is None:
                     memory.end_first_call()
-                    draws, loaded = internal.Draws(), None if memory.loaded == unloaded else memory.loaded
+                    draws = internal.Draws()  # those of the first call are judged by `loaded`
+                    loaded = None if memory.loaded == unloaded else memory.loaded
                 outcomes.append(Outcome([], is_abandoned=True) if outcome.remainder and is_helper else outcome)
                 is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
                 if is_late or outcome.error is not None or outcome.remainder:
@@ -248,7 +250,7 @@ class Sharer:
     @property
     def _needs_trial(self) -> bool:
         """Whether a chunk must first run here, to tell this step's draws from those of other steps and of a loader."""
-        return not self._has_run_chunk and internal.any_seeded()
+        return not self._has_run_chunk and bool(internal.seeded_states())
 
     def _kept(self, run: GroupRun) -> GroupRun:
         """Copy the output of an earlier function, which may reuse its arrays."""
