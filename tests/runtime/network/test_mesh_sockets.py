@@ -93,8 +93,8 @@ def test_gossip_that_arrives_before_the_handshake_event_is_still_read(peers: Any
 
     until(arrived, a)
     b.sockets.ready(subscription.monitor.getsockopt(zmq.FD))
-    while b.sockets.drain():
-        pass
+    while b.sockets.is_touched:
+        b.sockets.drain()
     assert b.events_of("gossip")
 
 

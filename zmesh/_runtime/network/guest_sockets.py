@@ -243,11 +243,11 @@ class GuestSockets:
         """Whether a socket may have messages that will cause no event."""
         return self._touched and self._uplink is not None
 
-    def drain(self) -> bool:
-        """Handle the messages that have arrived from the relay. Return whether more may be waiting."""
+    def drain(self) -> None:
+        """Handle the messages that have arrived from the relay."""
         uplink = self._uplink
         if not self._touched or uplink is None:
-            return False
+            return
         self._touched = False
         if self._has_events:
             self._has_events = False
@@ -264,7 +264,6 @@ class GuestSockets:
                 dispatch(self._handlers, self._me, source, frames)
             else:  # the relay accepts this node by sending a routing header without a payload
                 self._use_relay(source)
-        return self._touched
 
     def _read_events(self, uplink: Dialled) -> None:
         """Handle the handshakes, disconnections and failures that the relay connection's monitor reports."""

@@ -507,8 +507,8 @@ class MeshSockets:
         """Whether any socket may have messages that will cause no event."""
         return bool(self._touched)
 
-    def drain(self) -> bool:
-        """Read the sockets that may have messages. Return whether more may be waiting."""
+    def drain(self) -> None:
+        """Read the sockets that may have messages."""
         if self._postponed and monotonic() >= self._resubscribe_s:
             self._resubscribe_s = monotonic() + RESUBSCRIBE_S
             for node, address in list(self._postponed.items()):
@@ -518,7 +518,6 @@ class MeshSockets:
             read = self._readers.get(fd)
             if read is not None and read():
                 self._touched[fd] = True
-        return bool(self._touched)
 
     def _drain_control(self) -> bool:
         item = [(self._router, POLLIN)]
