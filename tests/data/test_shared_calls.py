@@ -6,6 +6,7 @@ To try other seeds: `ZMESH_SEEDS=100:2000 pytest tests/data/test_shared_calls.py
 import array
 import contextlib
 import itertools
+import math
 import os
 import random
 import threading
@@ -156,13 +157,20 @@ def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch, tmp_path):
 
     expected = outcome_of(build())
     with always_helped(rng, moved):
-        assert outcome_of(build()) == expected
+        checks, check = [], chain._ChainInput.is_reproducible.fget
+        spy = property(lambda source: checks.append(check(source)) or checks[-1])
+        monkeypatch.setattr(chain._ChainInput, "is_reproducible", spy)
+        outcome = outcome_of(build())
+        if not all(checks):  # the output has outgrown its prediction and its block, which then may end elsewhere
+            chain.READ_AHEAD_MARGIN = math.inf
+            outcome = outcome_of(build())
+        assert outcome == expected
     assert moved or len(expected) == 3 or not any(rows != "[]" for _, rows in expected[0])
 
 
 @pytest.mark.usefixtures("two_cpus")
 @pytest.mark.parametrize("files", [1, 40])
-def test_blocks_end_at_the_same_rows_if_the_output_suddenly_grows(monkeypatch, tmp_path, files):
+def test_sudden_growth_repeats_no_call_and_moves_only_the_blocks_of_small_files(monkeypatch, tmp_path, files):
     def grow(row):
         with open(log, "a") as file:
             file.write(f"{row['id']}\n")
@@ -178,12 +186,14 @@ def test_blocks_end_at_the_same_rows_if_the_output_suddenly_grows(monkeypatch, t
     for number, ids in enumerate(np.array_split(range(400), files)):
         (tmp_path / "rows" / f"{number:03}.csv").write_text("\n".join(["id", *map(str, ids)]))
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
-    expected = blocks()
+    expected, stored, store = blocks(), [], chain._store_replicated
+    monkeypatch.setattr(chain, "_store_replicated", lambda table: stored.append(len(table)) or store(table))
     with always_helped(random.Random(0), []):
         chain.READ_AHEAD_MARGIN, shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 8, 1000, lambda *_: True
-        assert blocks() == expected
+        helped = blocks()
     assert len(expected) > 1
-    assert (len(log.read_text().split()) == 400) == (files == 1), "only small files are read ahead, and then again"
+    assert [*itertools.chain(*helped)] == sorted(map(int, log.read_text().split())) == [*range(400)]
+    assert helped == expected if files == 1 else sum(stored) == 400
 
 
 @pytest.mark.usefixtures("two_cpus")

@@ -45,7 +45,7 @@ from zmesh.data._engine.task_context import (
 from zmesh.runtime_context import get_runtime_context
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
-READ_AHEAD_MARGIN = 8  # a slice is fed early only if the output of each row could be this many times larger
+READ_AHEAD_MARGIN = 8  # a table is fed early only if the output of each row could be this many times larger
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
 
 
@@ -107,20 +107,20 @@ class _ChainInput:
         has_helpers = any(step.shares_batches for step in steps)
         self._size_of = allocators.copied_size_of if has_helpers else allocators.size_of
         self._row_bytes = 0.0  # the output for each input row, when no input was last pending
-        self._predicted_bytes_max = math.inf  # up to this output, the slices that were fed early are the right ones
+        self._predicted_bytes_max = math.inf  # up to this output, it was right to feed tables early
         self._has_mispredicted = False
         self.output_bytes = 0
         self.rest: int | None = None
 
     def __iter__(self) -> Iterator[Any]:
         skip_rows = self._start  # earlier tasks have already processed these
-        fed_rows = 0
+        fed_rows = slices = 0
         slice_rows = max(self._first_slice_rows, self._batch_rows)
         for table in computed(self._tables) if self._may_slice else self._tables:
             if skip_rows and skip_rows >= len(table):
                 skip_rows -= len(table)
                 continue
-            yield from self._barriers(fed_rows, 0)
+            yield from self._barriers(fed_rows, 0, is_small=slices < 2)
             if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._stop_at_bytes:
                 self.rest = self._start + fed_rows
                 return
@@ -130,28 +130,34 @@ class _ChainInput:
                 fed_rows += len(remaining)
                 yield remaining
                 continue
+            slices = 0
             while len(remaining):
                 grown_rows = self._whole_batches(slice_rows * GROWTH)
-                yield from self._barriers(fed_rows, min(grown_rows, len(remaining)))
+                is_small = not slices and len(remaining) <= grown_rows
+                yield from self._barriers(fed_rows, len(remaining), is_small=is_small)
                 if self.output_bytes >= self._stop_at_bytes:
                     self.rest = self._start + fed_rows
                     return
                 slice_rows = grown_rows if is_reading_ahead() else self._next_slice_rows(slice_rows, fed_rows)
                 yield remaining.slice(0, slice_rows)
                 fed_rows += min(slice_rows, len(remaining))
-                remaining = remaining.slice(slice_rows)
+                remaining, slices = remaining.slice(slice_rows), slices + 1
 
     @property
     def is_reproducible(self) -> bool:
-        """Whether the block ends where it would in another attempt, which feeds no slice early."""
+        """Whether the block ends where it would in another attempt, which feeds no table early."""
         return not self._has_mispredicted or self.output_bytes < self._block_bytes
 
-    def _barriers(self, fed_rows: int, rows: int) -> Iterator[Any]:
-        """Hold up a step that reads ahead, unless its pending output is too small to affect the next `rows` rows."""
+    def _barriers(self, fed_rows: int, rows: int, *, is_small: bool) -> Iterator[Any]:
+        """Hold up a step that reads ahead, unless its pending output is too small to affect the next `rows` rows.
+
+        Args:
+            is_small: The table takes one slice, as a small file does. A larger one has enough calls of its own.
+        """
         while is_reading_ahead():
             bytes_max = min(self._predicted_bytes_max, self._block_bytes * fed_rows / max(1, fed_rows + rows))
-            is_small = 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max
-            if is_small and not get_runtime_context().get_attempt_number():
+            fits = 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max
+            if is_small and fits and self.output_bytes < bytes_max and not get_runtime_context().get_attempt_number():
                 self._predicted_bytes_max = bytes_max
                 return
             yield BARRIER
