@@ -1,8 +1,10 @@
 """Chunks on the AES-GCM connection arrive intact, and whatever goes wrong there costs only the return to CURVE."""
 
+import itertools
 import os
 import random
 import secrets
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -11,7 +13,8 @@ from tests.relay import Relay
 from tests.runtime.network.bulk_harness import Side, run_until
 from tests.runtime.network.support import new_keys
 from tests.until import until
-from zmesh._core.store.object_transfer import CHUNK_BYTES
+from zmesh._core.store import object_transfer
+from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask
 from zmesh._runtime.network import bulk_frames, sealed, sealed_links
 from zmesh._runtime.network.sealed import Seal, SealedLink, SealedServer, TamperedError
 
@@ -24,6 +27,7 @@ MARK = b"a secret that must never be on the wire"
 def pair(monkeypatch):
     monkeypatch.setattr(sealed_links, "AFTER_BYTES", 0)
     monkeypatch.setattr(sealed_links, "RATE_MIN", 0)
+    monkeypatch.setattr(object_transfer, "LANES_ABOVE_BYTES", 1 << 40)
     keys = new_keys()
     source, receiver = Side(b"a", keys), Side(b"b", keys)
     source.add_member(receiver)
@@ -44,7 +48,7 @@ def transfer(pair, data):
 
 
 def connection(pair):
-    return pair[1].bulk._bulk_receiver._sealed.links.get(pair[0].me)
+    return pair[1].bulk._bulk_receiver._sealed.links.get((pair[0].me, 0))
 
 
 def connect(pair):
@@ -110,10 +114,10 @@ def test_a_damaged_message_ends_the_connection_and_the_object_still_arrives(pair
     rng, sent, send = random.Random(seed), [], SealedServer.send
     at = rng.choice([2, 3])
 
-    def send_damaged(server, node, header, data):
+    def send_damaged(server, client, header, data):
         if len(sent) >= at:
-            return send(server, node, header, data)
-        token, seal = server._grants[node]
+            return send(server, client, header, data)
+        token, seal = server.grants[client]
         sent.append((header, seal.seal(header, data)))
         if frames := FAULTS[fault](sent, rng) if len(sent) == at else sent[-1]:
             server.router.send_multipart([token, *frames])
@@ -139,7 +143,7 @@ def test_a_seal_opens_only_the_next_message():
 @pytest.mark.parametrize("password", ["none", "wrong", "used"])
 def test_a_peer_without_a_grant_is_not_admitted(pair, password):
     port, server = connect(pair).dialled.address[1], pair[0].bulk._bulk_server.sealed
-    token, _ = server._grants[pair[1].me]
+    ((token, _),) = server.grants.values()
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.linger, socket.routing_id = 0, token
         if password != "none":
@@ -151,7 +155,7 @@ def test_a_peer_without_a_grant_is_not_admitted(pair, password):
     transfer(pair, os.urandom(2 * CHUNK_BYTES))
 
 
-@pytest.mark.parametrize("obstacle", ["firewall", "no package", "older node"])
+@pytest.mark.parametrize("obstacle", ["firewall", "no package", "older node", "few descriptors"])
 def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, obstacle):
     with Relay("127.0.0.1", 1) as firewall:
         firewall.refuse()
@@ -159,12 +163,46 @@ def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, o
             redirect(monkeypatch, lambda port: firewall.port)
         elif obstacle == "no package":
             monkeypatch.setattr(sealed, "cipher_class", lambda: None)
+        elif obstacle == "few descriptors":
+            monkeypatch.setattr(sealed, "descriptors", Mock(shortage=lambda: "raise the limit"))
         else:
             monkeypatch.setattr(SealedServer, "grant", lambda *_: b"")
         for _ in range(3):
             transfer(pair, os.urandom(3 * CHUNK_BYTES))
     assert pair[0].bulk.sent_bytes == 9 * CHUNK_BYTES
     assert (pair[0].bulk._bulk_server.sealed.router is None) == (obstacle != "firewall")
+
+
+@pytest.mark.parametrize(("features", "is_used"), [("fp aes pmull", True), ("fp asimd crc32", False), (None, True)])
+def test_a_cpu_that_is_known_to_lack_aes_uses_curve(monkeypatch, tmp_path, features, is_used):
+    if features:
+        (tmp_path / "cpu").write_text(f"Features\t: {features}\n")
+    monkeypatch.setattr(sealed, "CPU_INFO", tmp_path / "cpu")
+    assert (sealed.cipher_class.__wrapped__() is not None) == is_used
+
+
+@pytest.mark.parametrize(
+    ("rate", "excess", "asks"),
+    [(sealed_links.RATE_MIN, 1, True), (sealed_links.RATE_MIN - 1, 1, False), (1e9, 0, False)],
+)
+def test_a_grant_is_requested_once_and_only_for_much_data_on_a_fast_link(rate, excess, asks):
+    links, socket = sealed_links.SealedLinks(None, print), Mock()
+    links.rate = rate
+    for length in sealed_links.AFTER_BYTES, excess, 0:
+        assert not links.may_carry(Ask(b"source", b"object", 1, 0, length, insist=False), socket)
+    assert socket.send.call_count == asks
+
+
+def test_each_lane_has_its_own_connection_and_key(pair, monkeypatch):
+    receiver = pair[1].bulk._bulk_receiver
+    monkeypatch.setattr(object_transfer, "LANES_ABOVE_BYTES", 0)
+    receiver._lanes, receiver._receiver._lanes = 3, itertools.cycle(range(3))
+    transfer(pair, os.urandom(8 * CHUNK_BYTES))
+    until(lambda: sum(link.dialled.connected for link in [*receiver._sealed.links.values()]) == 3)
+    transfer(pair, os.urandom(8 * CHUNK_BYTES))
+    assert all(link.seal.nbytes for link in receiver._sealed.links.values())
+    ciphers = [link.seal._cipher for link in receiver._sealed.links.values()]
+    assert len({cipher.encrypt(bytes(12), b"same", None) for cipher in ciphers}) == 3
 
 
 def test_a_broken_connection_returns_to_curve(pair, monkeypatch):
@@ -174,6 +212,14 @@ def test_a_broken_connection_returns_to_curve(pair, monkeypatch):
     relays[0].close()
     transfer(pair, os.urandom(3 * CHUNK_BYTES))
     until(lambda: connection(pair) is None)
+
+
+def test_a_silent_connection_delays_only_one_transfer(pair, monkeypatch):
+    connect(pair)
+    monkeypatch.setattr(object_transfer, "CHUNK_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(SealedServer, "send", lambda *_: True)
+    transfer(pair, os.urandom(3 * CHUNK_BYTES))
+    assert connection(pair) is None
 
 
 def test_a_key_is_replaced_within_its_limit(pair, monkeypatch):
@@ -191,4 +237,4 @@ def test_a_stranger_to_the_mesh_gets_no_grant(pair):
     source, _ = pair
     source.bulk._to_bulk.put(lambda: source.bulk._bulk_server._on_request(b"\x01stranger\0", bulk_frames.GRANT))
     connect(pair)
-    assert [*source.bulk._bulk_server.sealed._grants] == [pair[1].me]
+    assert [client[1:-1] for client in source.bulk._bulk_server.sealed.grants] == [pair[1].me]

@@ -22,8 +22,6 @@ from zmesh._runtime.network.tcp import DONTWAIT, endpoint
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
-_SEALED_LANE = -1
-
 
 class _TunnelledMessage:
     """Provides the read methods of a ZeroMQ socket for a message that arrived through the control sockets."""
@@ -141,12 +139,12 @@ class BulkReceiver:
         return self._links_changed or self._sealed.have_changed
 
     def _all_links(self) -> dict[tuple[NodeID, int], Dialled]:
-        return self._links | {(node, _SEALED_LANE): link.dialled for node, link in self._sealed.links.items()}
+        return self._links | {(node, ~lane): link.dialled for (node, lane), link in self._sealed.links.items()}
 
     def sockets(self) -> dict[Any, tuple[NodeID, int]]:
         """Return the sockets to poll, as a dict of {socket: (node, connection index)}.
 
-        When a socket is readable, pass it to `read`.
+        When a socket is readable, pass it to `read`. A sealed connection has the complement of its CURVE link's index.
         """
         self._links_changed = self._sealed.have_changed = False
         return {socket: key for key, link in self._all_links().items() for socket in (link.socket, link.monitor)}
@@ -173,8 +171,8 @@ class BulkReceiver:
 
     def _hang_up(self, node: NodeID) -> None:
         self._blocked.pop(node, None)
-        self._sealed.forget(node)
         for lane in range(self._lanes):
+            self._sealed.forget((node, lane))
             if (link := self._links.pop((node, lane), None)) is not None:
                 link.close()
                 self._links_changed = True
@@ -194,7 +192,7 @@ class BulkReceiver:
         The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
         local segment's memory.
         """
-        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes, 1 + len(self._addresses))
+        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
         wire.keep_buffers()
         self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
         self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)
@@ -266,14 +264,14 @@ class BulkReceiver:
 
     def read(self, node: NodeID, lane: int, socket: Any) -> None:
         """Handle the replies of one connection unless it has been closed, and its events if `socket` is its monitor."""
-        if lane == _SEALED_LANE:
-            for header, data in self._sealed.read(node):
+        if lane < 0:
+            for header, data in self._sealed.read((node, ~lane)):
                 self._receive_chunk(node, header, data)
                 self.run_effects()
         link = self._links.get((node, lane))
         if link is None:
             return
-        self._receive(node, link.socket)
+        self._receive(node, lane, link.socket)
         if socket is link.monitor and link.read_events():
             self._blocked.pop(node, None)
             # Repeat requests only after a reconnection. Requests made before the first handshake were queued in the
@@ -283,9 +281,9 @@ class BulkReceiver:
 
     def receive_tunnelled(self, node: NodeID, frames: list[bytes]) -> None:
         """Handle a reply that arrived through the control sockets."""
-        self._receive(node, _TunnelledMessage(frames))
+        self._receive(node, 0, _TunnelledMessage(frames))
 
-    def _receive(self, node: NodeID, socket: Any) -> None:
+    def _receive(self, node: NodeID, lane: int, socket: Any) -> None:
         for _ in range(wire.MESSAGES_MAX):
             try:
                 header = socket.recv(DONTWAIT)
@@ -295,7 +293,7 @@ class BulkReceiver:
             if header[:1] == wire.CHUNK and len(header) == wire.CHUNK_HEADER.size and has_payload:
                 self._receive_chunk(node, header, memoryview(socket.recv(DONTWAIT, copy=False)))
             elif header[:1] == wire.GRANT and len(header) == wire.GRANT_FRAME.size and node in self._addresses:
-                self._sealed.connect(node, self._addresses[node][0], header)
+                self._sealed.connect((node, lane), self._addresses[node][0], header)
             elif len(header) >= wire.STATUS_HEADER.size:
                 kind, oid = wire.STATUS_HEADER.unpack_from(header)
                 body = header[wire.STATUS_HEADER.size :]

@@ -107,7 +107,8 @@ class BulkServer:
         """Stop redirecting chunk requests to a node that has died."""
         self._members.pop(node, None)
         self._server.node_gone(node)
-        self.sealed.revoke(node)
+        for client in [client for client in self.sealed.grants if _node_of(client) == node]:
+            self.sealed.revoke(client)
 
     def check_timeouts(self, now: float) -> None:
         """Expire the records of which nodes have fetched which objects."""
@@ -143,9 +144,7 @@ class BulkServer:
             kind, oid, segment, offset, length, forbids_referral = wire.REQUEST_FRAME.unpack(frame)
             if kind in (wire.REQUEST, wire.SEALED_REQUEST) and length <= CHUNK_BYTES:
                 self._serve(oid, segment, ChunkRequest(client, offset, length, forbids_referral, kind != wire.REQUEST))
-        elif (
-            frame == wire.GRANT and _node_of(client) in self._members and (grant := self.sealed.grant(_node_of(client)))
-        ):
+        elif frame == wire.GRANT and _node_of(client) in self._members and (grant := self.sealed.grant(client)):
             self._send(client, grant)
 
     def _serve(self, oid: ObjectID, segment: int, request: ChunkRequest) -> None:
@@ -242,7 +241,7 @@ class BulkServer:
         self.sent_bytes += request.length
         header = wire.CHUNK_HEADER.pack(wire.CHUNK, oid, request.offset, mapped.compress)
         payload = lz4.block.compress(chunk, store_size=False) if mapped.compress else chunk
-        if request.may_be_sealed and self.sealed.send(_node_of(request.client), header, payload):
+        if request.may_be_sealed and self.sealed.send(request.client, header, payload):
             return
         # A copy's segment may be reused before ZeroMQ has sent the chunk.
         self._send(request.client, header, payload, copy=not (mapped.original or type(chunk.obj) is bytes))

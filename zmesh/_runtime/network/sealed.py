@@ -15,15 +15,16 @@ from typing import Any
 
 import zmq
 
+from zmesh._runtime.host import descriptors
 from zmesh._runtime.network import bulk_frames as wire
 from zmesh._runtime.network.curve import TOKEN_DOMAIN, ZapAuthenticator
 from zmesh._runtime.network.mesh_sockets import Dialled
 from zmesh._runtime.network.tcp import DONTWAIT, endpoint, listen, tune
-from zmesh._wire.ids import NodeID
 
 KEY_BYTES = TAG_BYTES = 16  # AES-128 is as strong as the Curve25519 that protects its key
 # A receiver asks for a new grant after this many bytes, and a server stops at twice as many. TLS allows 2**38.5.
 BYTES_PER_KEY_MAX = 1 << 36
+CPU_INFO = "/proc/cpuinfo"
 
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
 
@@ -34,12 +35,20 @@ class TamperedError(Exception):
 
 @functools.cache
 def cipher_class() -> Any:
-    """Return AESGCM, or None if the package `cryptography` is missing, broken or too old."""
+    """Return AESGCM, or None if the package `cryptography` is missing, broken or too old, or the CPU lacks AES."""
+    with contextlib.suppress(OSError), open(CPU_INFO) as file:
+        if "aes" not in file.read().split():  # in software, it is slower than CURVE
+            return None
     with contextlib.suppress(Exception):
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         return AESGCM if hasattr(AESGCM, "decrypt_into") else None
     return None
+
+
+def is_available() -> bool:
+    """Return whether this node can afford another sealed connection."""
+    return cipher_class() is not None and not descriptors.shortage()
 
 
 class Seal:
@@ -87,21 +96,22 @@ class SealedServer:
 
     def __init__(self, context: Any, authenticator: ZapAuthenticator, host: str) -> None:
         self._context, self._authenticator, self._host = context, authenticator, host
-        self._grants: dict[NodeID, tuple[bytes, Seal]] = {}  # the token is also the connection's routing ID
+        # By the routing ID of the receiver's CURVE link. The token is also that of the sealed connection.
+        self.grants: dict[bytes, tuple[bytes, Seal]] = {}
         self.router: Any = None
 
-    def grant(self, node: NodeID) -> bytes:
-        """Replace a node's grant, and return the message with the new one, or b"" if there can be none."""
-        self.revoke(node)
-        if cipher_class() is None or not (self.router or self._bind()):
+    def grant(self, client: bytes) -> bytes:
+        """Replace a link's grant, and return the message with the new one, or b"" if there can be none."""
+        self.revoke(client)
+        if not is_available() or not (self.router or self._bind()):
             return b""
         key, token = os.urandom(KEY_BYTES), os.urandom(16).hex().encode()
-        self._grants[node] = token, Seal(key)
+        self.grants[client] = token, Seal(key)
         self._authenticator.tokens.add(token)
         return wire.GRANT_FRAME.pack(wire.GRANT, int(self.router.last_endpoint.rpartition(b":")[2]), key, token)
 
     def _bind(self) -> bool:
-        with contextlib.suppress(zmq.ZMQError), contextlib.ExitStack() as stack:
+        with contextlib.suppress(zmq.ZMQError, RuntimeError), contextlib.ExitStack() as stack:
             router = self._context.socket(zmq.ROUTER)
             stack.callback(router.close, linger=0)
             tune(router, self._host, 1024)
@@ -112,14 +122,14 @@ class SealedServer:
             stack.pop_all()
         return self.router is not None
 
-    def revoke(self, node: NodeID) -> None:
-        """Forget a node's grant."""
-        if (grant := self._grants.pop(node, None)) is not None:
+    def revoke(self, client: bytes) -> None:
+        """Forget a link's grant."""
+        if (grant := self.grants.pop(client, None)) is not None:
             self._authenticator.tokens.discard(grant[0])
 
-    def send(self, node: NodeID, header: bytes, data: bytes | memoryview) -> bool:
-        """Send a chunk, unless the node has no usable connection. Return whether it was sent."""
-        token, seal = self._grants.get(node, (b"", None))
+    def send(self, client: bytes, header: bytes, data: bytes | memoryview) -> bool:
+        """Send a chunk, unless the link has no usable connection. Return whether it was sent."""
+        token, seal = self.grants.get(client, (b"", None))
         if seal is None or seal.nbytes > 2 * BYTES_PER_KEY_MAX:
             return False
         try:

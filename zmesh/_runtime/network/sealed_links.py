@@ -1,4 +1,4 @@
-"""Decides which sources of a receiver get a sealed connection, and reads those connections; see sealed.py."""
+"""Decides which of a receiver's CURVE links get a sealed connection, and reads those; see sealed.py."""
 
 import contextlib
 import functools
@@ -15,10 +15,12 @@ from zmesh._runtime.network.sealed import SealedLink, TamperedError
 from zmesh._runtime.network.tcp import DONTWAIT
 from zmesh._wire.ids import NodeID
 
-# A source gets a connection once it was asked for this many bytes, if this host receives at this rate. On slower links
+# A link gets a connection once it was asked for this many bytes, if this host receives at this rate. On slower links
 # the cipher makes no difference.
 AFTER_BYTES, RATE_MIN = 4 * CHUNK_BYTES, 30e6
 RETRY_S = 60.0  # after a grant was refused, or its connection has failed
+
+Lane = tuple[NodeID, int]  # a source and the index of a CURVE link. Each has its own, as networks limit single flows
 
 
 class SealedLinks:
@@ -33,11 +35,11 @@ class SealedLinks:
     """
 
     def __init__(self, context: Any, closed: Callable[[NodeID], None]) -> None:
-        self.links: dict[NodeID, SealedLink] = {}
+        self.links: dict[Lane, SealedLink] = {}
         self.rate, self.have_changed = 0, False
         self._context, self._closed = context, closed
-        self._requested_bytes: dict[NodeID, int] = {}
-        self._grant_due_s: dict[NodeID, float] = {}  # when another grant may be requested
+        self._requested_bytes: dict[Lane, int] = {}
+        self._grant_due_s: dict[Lane, float] = {}  # when another grant may be requested
 
     @functools.cached_property
     def _buffer(self) -> memoryview:
@@ -46,56 +48,57 @@ class SealedLinks:
 
     def may_carry(self, ask: Ask, curve_socket: Any) -> bool:
         """Return whether a chunk may take the sealed connection. Request or give up that connection if it is due."""
-        node, link = ask.node, self.links.get(ask.node)
-        if ask.repeated:  # the connection may be the reason
-            self._close(node, RETRY_S)
+        link = self.links.get(lane := (ask.node, ask.lane))
+        if ask.repeated:  # any connection to that source may be the reason
+            for other in [other for other in self.links if other[0] == ask.node]:
+                self._close(other, RETRY_S)
             return False
         if link is not None and link.seal.nbytes > sealed.BYTES_PER_KEY_MAX:
-            self._close(node, 0.0)
+            self._close(lane, 0.0)
         elif link is not None and link.dialled.connected:
             return True
-        self._requested_bytes[node] = nbytes = self._requested_bytes.get(node, 0) + ask.length
-        if nbytes > AFTER_BYTES and self.rate >= RATE_MIN and monotonic() >= self._grant_due_s.get(node, 0.0):
-            self._grant_due_s[node] = monotonic() + RETRY_S
-            if sealed.cipher_class() is not None:
+        self._requested_bytes[lane] = nbytes = self._requested_bytes.get(lane, 0) + ask.length
+        if nbytes > AFTER_BYTES and self.rate >= RATE_MIN and monotonic() >= self._grant_due_s.get(lane, 0.0):
+            self._grant_due_s[lane] = monotonic() + RETRY_S
+            if sealed.is_available():
                 with contextlib.suppress(zmq.ZMQError):
                     curve_socket.send(wire.GRANT, DONTWAIT)
         return False
 
-    def connect(self, node: NodeID, host: str, grant: bytes) -> None:
+    def connect(self, lane: Lane, host: str, grant: bytes) -> None:
         """Use a grant that has arrived over CURVE."""
-        if node in self._grant_due_s and sealed.cipher_class() is not None:
-            self._close(node, RETRY_S)
+        if lane in self._grant_due_s and sealed.is_available():
+            self._close(lane, RETRY_S)
             with contextlib.suppress(zmq.ZMQError):
-                self.links[node], self.have_changed = SealedLink(self._context, host, grant, self._buffer), True
+                self.links[lane], self.have_changed = SealedLink(self._context, host, grant, self._buffer), True
 
-    def read(self, node: NodeID) -> Iterator[tuple[bytes, memoryview]]:
+    def read(self, lane: Lane) -> Iterator[tuple[bytes, memoryview]]:
         """Yield the header and data of each chunk, valid until the next. Close the connection if it has failed."""
-        if (link := self.links.get(node)) is None:
+        if (link := self.links.get(lane)) is None:
             return
         link.dialled.read_events()
         is_intact = link.dialled.connected or not link.dialled.handshakes
         try:
             for _ in range(wire.MESSAGES_MAX):
                 yield link.receive()
-                if self.links.get(node) is not link:
+                if self.links.get(lane) is not link:
                     return
         except zmq.Again:
             pass
         except TamperedError:
             is_intact = False
         if not is_intact:
-            self._close(node, RETRY_S)
+            self._close(lane, RETRY_S)
 
-    def forget(self, node: NodeID) -> None:
-        """Start anew with a source that has died or changed its key."""
-        self._close(node, 0.0)
-        self._grant_due_s.pop(node, None)
-        self._requested_bytes.pop(node, None)
+    def forget(self, lane: Lane) -> None:
+        """Start anew with a link whose source has died or changed its key."""
+        self._close(lane, 0.0)
+        self._grant_due_s.pop(lane, None)
+        self._requested_bytes.pop(lane, None)
 
-    def _close(self, node: NodeID, retry_s: float) -> None:
-        if (link := self.links.pop(node, None)) is not None:
+    def _close(self, lane: Lane, retry_s: float) -> None:
+        if (link := self.links.pop(lane, None)) is not None:
             link.dialled.close()
-            self._grant_due_s[node], self.have_changed = monotonic() + retry_s, True
+            self._grant_due_s[lane], self.have_changed = monotonic() + retry_s, True
             if link.dialled.handshakes:
-                self._closed(node)
+                self._closed(lane[0])
