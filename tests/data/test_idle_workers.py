@@ -271,6 +271,29 @@ def test_a_function_with_state_has_its_serial_result(table, create):
     assert [row["value"] for row in rows] == [*map(create(), range(150))]
 
 
+LATE_DRAWS_PROGRAM = """
+import time
+import numpy as np
+import zmesh
+
+generator = np.random.default_rng(1)
+
+def draw(row):
+    time.sleep(0.03)
+    return {"x": generator.random() if row["id"] >= 40 else 0.0}
+
+zmesh.init("local", num_cpus=4)
+rows = zmesh.data.range(80, override_num_blocks=1).map(draw).take_all()
+assert [row["x"] for row in rows[40:]] == [*np.random.default_rng(1).random(40)]
+"""
+
+
+def test_the_discarded_draws_of_helpers_cause_no_warning(tmp_path):
+    (tmp_path / "main.py").write_text(LATE_DRAWS_PROGRAM)
+    result = subprocess.run([sys.executable, "main.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 SEEDED_PROGRAM = """
 import functools, os, sys, time
 import drawing

@@ -27,6 +27,7 @@ from zmesh._core.object_values import node_of
 from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import generators, preload, ray_mode
+from zmesh._runtime.program.surprises import forget_draws as forget_draws
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import definitions, module_constants, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations

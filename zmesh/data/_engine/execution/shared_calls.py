@@ -137,6 +137,8 @@ class Chunk(NamedTuple):
                 report_caught(error)
         nbytes = sum(_size_of_value(value) for outcome in outcomes for value in outcome.values)
         has_changed_state = memory.state.has_changed() or draws.have_happened()
+        if has_changed_state and is_helper:
+            internal.forget_draws()
         return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure, has_changed_state, loaded)
 
 
