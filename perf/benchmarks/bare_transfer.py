@@ -1,6 +1,7 @@
 """The least that moving an array over ZeroMQ costs: `python -m perf.benchmarks.bare_transfer`.
 
 Two processes without zmesh send 500 MB over loopback in chunks of 1 MiB, into new shared memory as a node does.
+This needs the package `cryptography`.
 """
 
 import argparse
@@ -15,45 +16,50 @@ import zmq
 
 from perf.support.table import markdown, with_spread
 from zmesh._runtime.network.bulk_frames import keep_buffers
+from zmesh._runtime.network.sealed import KEY_BYTES, Seal
 
 CHUNK_BYTES, CHUNKS, IN_FLIGHT = 1 << 20, 477, 16
 PUBLIC, SECRET = zmq.curve_keypair()
+KEY, CIPHERS = os.urandom(KEY_BYTES), ("Unencrypted", "AES-GCM", "CURVE")
 
 
 @contextlib.contextmanager
-def dealer(is_encrypted: bool, *, is_server: bool) -> Iterator[zmq.Socket[bytes]]:
+def dealer(cipher: str, *, is_server: bool) -> Iterator[zmq.Socket[bytes]]:
     """Yield one end of the connection."""
     keep_buffers()
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
-        if is_encrypted:
+        if cipher == "CURVE":
             socket.curve_secretkey, socket.curve_publickey = SECRET, PUBLIC
             socket.set(*((zmq.CURVE_SERVER, 1) if is_server else (zmq.CURVE_SERVERKEY, PUBLIC)))
         yield socket
 
 
-def serve(is_encrypted: bool, parent: Connection) -> None:
+def serve(cipher: str, parent: Connection) -> None:
     """Answer each request with the next chunk."""
-    data = memoryview(os.urandom(CHUNK_BYTES) * CHUNKS)
-    with dealer(is_encrypted, is_server=True) as socket:
+    data, seal = memoryview(os.urandom(CHUNK_BYTES) * CHUNKS), Seal(KEY)
+    with dealer(cipher, is_server=True) as socket:
         parent.send(socket.bind_to_random_port("tcp://127.0.0.1"))
         for start in range(0, len(data), CHUNK_BYTES):
             socket.recv()
-            socket.send(data[start : start + CHUNK_BYTES], copy=False)
+            chunk = data[start : start + CHUNK_BYTES]
+            socket.send(seal.seal(b"", chunk) if cipher == "AES-GCM" else chunk, copy=False)
         parent.recv()
 
 
-def transfer_s(is_encrypted: bool) -> float:
+def transfer_s(cipher: str) -> float:
     """Return the seconds of one transfer."""
     ours, theirs = multiprocessing.Pipe()
-    (server := multiprocessing.get_context("fork").Process(target=serve, args=(is_encrypted, theirs))).start()
-    with dealer(is_encrypted, is_server=False) as socket, open(os.memfd_create("array"), "wb") as memory:
+    (server := multiprocessing.get_context("fork").Process(target=serve, args=(cipher, theirs))).start()
+    seal, buffer = Seal(KEY), memoryview(bytearray(CHUNK_BYTES))
+    with dealer(cipher, is_server=False) as socket, open(os.memfd_create("array"), "wb") as memory:
         socket.connect(f"tcp://127.0.0.1:{ours.recv()}")
         began_s = time.monotonic()
         for index in range(CHUNKS + IN_FLIGHT):
             if index < CHUNKS:
                 socket.send(b"")
             if index >= IN_FLIGHT:
-                memory.write(socket.recv(copy=False).buffer)
+                frame = socket.recv(copy=False).buffer
+                memory.write(seal.open(b"", frame, buffer) if cipher == "AES-GCM" else frame)
         seconds = time.monotonic() - began_s
     ours.send(None)
     server.join()
@@ -64,9 +70,9 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
-    rounds = [(transfer_s(False), transfer_s(True)) for _ in range(parser.parse_args().rounds)]
+    rounds = [[*map(transfer_s, CIPHERS)] for _ in range(parser.parse_args().rounds)]
     cells = [with_spread(list(times)) for times in zip(*rounds, strict=True)]
-    print(markdown([["", "Unencrypted", "CURVE"], ["500 MB over bare ZeroMQ, s", *cells]]))
+    print(markdown([["", *CIPHERS], ["500 MB over bare ZeroMQ, s", *cells]]))
 
 
 if __name__ == "__main__":
