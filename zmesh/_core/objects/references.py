@@ -164,9 +164,9 @@ class References:
             self._listener.entry_freed(entry, value)
             self._release(self.oid(entry), share)
         elif status == STORED:
-            self.free_segment(value, clean=share is None or share.clean)
             if share is not None and share.copies is not None:
                 self._free_copies(self.oid(entry), share.copies)
+            self.free_segment(value, clean=share is None or share.clean)
             self._listener.entry_freed(entry, value)
         elif type(entry) is Handle:
             self._listener.handle_released(self.oid(entry), own=True)
