@@ -619,6 +619,13 @@ def allowed_cpus() -> set[int]:
     return os.sched_getaffinity(0)
 
 
+def cpu_lacks_aes() -> bool:
+    """Return whether the CPU is known to have no instructions for AES."""
+    with contextlib.suppress(OSError), open("/proc/cpuinfo") as file:
+        return "aes" not in file.read().split()
+    return False
+
+
 def umask() -> int:
     """Return the umask of this process, without changing it for a moment as `os.umask` does."""
     with contextlib.suppress(OSError, StopIteration), open("/proc/self/status") as file:

@@ -543,6 +543,11 @@ def allowed_cpus() -> set[int]:
     return set(range(os.cpu_count() or 1))
 
 
+def cpu_lacks_aes() -> bool:
+    """Every current Mac has them."""
+    return False
+
+
 def umask() -> int:
     """Creates a temporary file to find out."""
     return fallbacks.probe_umask()

@@ -17,6 +17,7 @@ from zmesh._core.store import object_transfer
 from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask
 from zmesh._runtime.network import bulk_frames, sealed, sealed_links
 from zmesh._runtime.network.sealed import Seal, SealedLink, SealedServer, TamperedError
+from zmesh._system import linux
 
 pytest.importorskip("cryptography", reason="in the extra `lab`")
 
@@ -177,7 +178,8 @@ def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, o
 def test_a_cpu_that_is_known_to_lack_aes_uses_curve(monkeypatch, tmp_path, features, is_used):
     if features:
         (tmp_path / "cpu").write_text(f"Features\t: {features}\n")
-    monkeypatch.setattr(sealed, "CPU_INFO", tmp_path / "cpu")
+    monkeypatch.setattr(linux, "open", lambda _: open(tmp_path / "cpu"), raising=False)  # noqa: SIM115
+    monkeypatch.setattr(sealed._system, "cpu_lacks_aes", linux.cpu_lacks_aes)
     assert (sealed.cipher_class.__wrapped__() is not None) == is_used
 
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import zmq
 
+from zmesh import _system
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.network import bulk_frames as wire
 from zmesh._runtime.network.curve import TOKEN_DOMAIN, ZapAuthenticator
@@ -24,7 +25,6 @@ from zmesh._runtime.network.tcp import DONTWAIT, endpoint, listen, tune
 KEY_BYTES = TAG_BYTES = 16  # AES-128 is as strong as the Curve25519 that protects its key
 # A receiver asks for a new grant after this many bytes, and a server stops at twice as many. TLS allows 2**38.5.
 BYTES_PER_KEY_MAX = 1 << 36
-CPU_INFO = "/proc/cpuinfo"
 
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
 
@@ -36,9 +36,8 @@ class TamperedError(Exception):
 @functools.cache
 def cipher_class() -> Any:
     """Return AESGCM, or None if the package `cryptography` is missing, broken or too old, or the CPU lacks AES."""
-    with contextlib.suppress(OSError), open(CPU_INFO) as file:
-        if "aes" not in file.read().split():  # in software, it is slower than CURVE
-            return None
+    if _system.cpu_lacks_aes():  # in software, it is slower than CURVE
+        return None
     with contextlib.suppress(Exception):
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
