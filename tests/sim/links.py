@@ -136,7 +136,8 @@ class Links:
 
     def _arrive(self, host, ask):
         link = self.links[host]
-        link.receiver.arrived(ask.node, ask.oid, ask.offset, self.clock.now)
+        if link.receiver.expected_bytes(ask.oid, ask.offset) == ask.length:
+            link.receiver.arrived(ask.node, ask.oid, ask.offset, self.clock.now)
         self._run(host)
         transfer = link.receiver.transfers.get(ask.oid)
         end = complete_bytes(transfer) if transfer else self.sizes[ask.oid]

@@ -199,6 +199,30 @@ def test_receiver_falls_back_to_the_source_if_its_broadcast_parent_drops_the_obj
     assert whole(net, net.names[2])
 
 
+@pytest.mark.parametrize("seed", range(100))
+def test_chunks_grow_with_the_measured_rate_and_cover_each_byte_once(seed):
+    """The link speeds up while replies are lost, repeated and reordered."""
+    rng, effects, pending, written, now = random.Random(seed), [], [], [], 0.0
+    receiver, nbytes = Receiver(effects, reachable=lambda node: True), rng.randrange(40 << 20, 60 << 20)
+    receiver.start(OID, 1, nbytes, S, now, first := rng.choice([32, 128]) << 10)
+    rate = rng.choice([1e7, 1e9])
+    while receiver.transfers:
+        pending += [effect for effect in effects if isinstance(effect, Ask) and rng.random() < 0.99]
+        effects.clear()
+        if not pending or rng.random() < 0.002:
+            receiver.reconnected(S, now)
+            continue
+        ask = pending[index := rng.randrange(min(8, len(pending)))]
+        del pending[index : index + (rng.random() < 0.95)]
+        if receiver.expected_bytes(OID, ask.offset) == ask.length:
+            now, rate = now + ask.length / rate, rate * 1.2
+            written.append((ask.offset, ask.offset + ask.length))
+            receiver.arrived(S, OID, ask.offset, now)
+    starts, ends = zip(*sorted(written), strict=True)
+    assert (*starts, nbytes) == (0, *ends)
+    assert max(end - start for start, end in written) > first
+
+
 def test_stopping_a_transfer_starts_the_next_queued_one() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: True)

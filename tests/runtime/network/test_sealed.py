@@ -1,9 +1,12 @@
 """Chunks on the AES-GCM connection arrive intact, and whatever goes wrong there costs only the return to CURVE."""
 
+import errno
 import itertools
 import os
 import random
 import secrets
+import sys
+import types
 from unittest.mock import Mock
 
 import pytest
@@ -156,7 +159,9 @@ def test_a_peer_without_a_grant_is_not_admitted(pair, password):
     transfer(pair, os.urandom(2 * CHUNK_BYTES))
 
 
-@pytest.mark.parametrize("obstacle", ["firewall", "no package", "older node", "few descriptors"])
+@pytest.mark.parametrize(
+    "obstacle", ["firewall", "no package", "older node", "few descriptors", "no port", "no socket"]
+)
 def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, obstacle):
     with Relay("127.0.0.1", 1) as firewall:
         firewall.refuse()
@@ -166,12 +171,22 @@ def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, o
             monkeypatch.setattr(sealed, "cipher_class", lambda: None)
         elif obstacle == "few descriptors":
             monkeypatch.setattr(sealed, "descriptors", Mock(shortage=lambda: "raise the limit"))
+        elif obstacle == "no port":
+            monkeypatch.setattr(sealed, "listen", Mock(side_effect=zmq.ZMQError(errno.EADDRINUSE)))
+        elif obstacle == "no socket":
+            monkeypatch.setattr(sealed, "Dialled", Mock(side_effect=zmq.ZMQError(errno.EMFILE)))
         else:
             monkeypatch.setattr(SealedServer, "grant", lambda *_: b"")
         for _ in range(3):
             transfer(pair, os.urandom(3 * CHUNK_BYTES))
     assert pair[0].bulk.sent_bytes == 9 * CHUNK_BYTES
-    assert (pair[0].bulk._bulk_server.sealed.router is None) == (obstacle != "firewall")
+    assert (pair[0].bulk._bulk_server.sealed.router is None) == (obstacle not in ("firewall", "no socket"))
+
+
+@pytest.mark.parametrize("module", [None, types.SimpleNamespace(AESGCM=object)], ids=["broken", "too old"])
+def test_an_unusable_package_is_ignored(monkeypatch, module):
+    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", module)
+    assert sealed.cipher_class.__wrapped__() is None
 
 
 @pytest.mark.parametrize(("features", "is_used"), [("fp aes pmull", True), ("fp asimd crc32", False), (None, True)])
@@ -188,10 +203,9 @@ def test_a_cpu_that_is_known_to_lack_aes_uses_curve(monkeypatch, tmp_path, featu
     [(sealed_links.RATE_MIN, 1, True), (sealed_links.RATE_MIN - 1, 1, False), (1e9, 0, False)],
 )
 def test_a_grant_is_requested_once_and_only_for_much_data_on_a_fast_link(rate, excess, asks):
-    links, socket = sealed_links.SealedLinks(None, print), Mock()
-    links.rate = rate
+    links, socket = sealed_links.SealedLinks(None, print, print), Mock()
     for length in sealed_links.AFTER_BYTES, excess, 0:
-        assert not links.may_carry(Ask(b"source", b"object", 1, 0, length, insist=False), socket)
+        links.prepare(Ask(b"source", b"object", 1, 0, length, insist=False), socket, rate)
     assert socket.send.call_count == asks
 
 
@@ -233,6 +247,14 @@ def test_a_key_is_replaced_within_its_limit(pair, monkeypatch):
         seals.append(connect(pair).seal)
     assert len(set(seals)) > 2
     assert max(seal.nbytes for seal in seals) <= 2 * sealed.BYTES_PER_KEY_MAX + CHUNK_BYTES
+
+
+def test_a_server_stops_using_a_key_that_its_receiver_does_not_replace(pair, monkeypatch):
+    link = connect(pair)
+    monkeypatch.setattr(sealed, "BYTES_PER_KEY_MAX", CHUNK_BYTES)
+    monkeypatch.setattr(sealed_links.SealedLinks, "prepare", lambda *_: None)
+    transfer(pair, os.urandom(8 * CHUNK_BYTES))
+    assert 2 * CHUNK_BYTES < link.seal.nbytes <= 3 * CHUNK_BYTES
 
 
 def test_a_stranger_to_the_mesh_gets_no_grant(pair):

@@ -29,6 +29,7 @@ CHUNK_BYTES = 1024 * 1024
 # is tiny or would split the object into more than CHUNKS_MAX.
 CHUNK_BYTES_MIN, CHUNK_S, CHUNKS_MAX = 32 * 1024, 0.005, 8192
 # Until the link is measured, an object is split into this many chunks of at most this size, which suits any link.
+# Its later chunks are enlarged if the link turns out to be fast.
 FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX = 64, 128 * 1024
 CHAIN_CHUNKS_PER_HOST = 2  # with fewer chunks than this for each host of the mesh, a binary tree is faster
 # The bytes in flight from a node are what it has delivered in the last one or two WINDOW_S, within these limits. The
@@ -119,6 +120,20 @@ class Transfer:
     period_s: float = 0.0  # when the source was chosen, or last compared with its own source
     period_chunks: int = 0  # how many chunks it has delivered since
     trial: Trial | None = None
+    earlier_sizes: list[tuple[int, int]] = field(default_factory=list)  # (up to which offset, size of the chunks)
+
+    def length_at(self, offset: int) -> int:
+        """Return the length of the chunk that begins at an offset, or 0 if none does."""
+        size = next((size for end, size in self.earlier_sizes if offset < end), self.chunk_bytes)
+        return 0 if offset % size else max(0, min(size, self.nbytes - offset))
+
+    def enlarge_chunks(self, size: int) -> None:
+        """Give the chunks after all requested ones this size, a multiple of the current one."""
+        begun = max((offset + self.length_at(offset) for offset in (*self.chunks, *self.asked)), default=0)
+        end = -(-max([begun, *(end for end, _ in self.earlier_sizes)]) // size) * size
+        self.earlier_sizes.append((end, self.chunk_bytes))
+        self.wanted = deque(offset for offset in self.wanted if offset < end or offset % size == 0)
+        self.chunk_bytes = size
 
     @property
     def stream(self) -> tuple[NodeID, int]:
@@ -166,6 +181,11 @@ class Receiver:
         self._streams: dict[tuple[NodeID, int], Stream] = {}  # only those with queued or running transfers
         # When the latest chunk from each source was requested, and when it arrived.
         self._last_chunk: dict[NodeID, tuple[float, float]] = {}
+
+    @property
+    def rate(self) -> int:
+        """The bandwidth of this host in bytes per second, or 0 until it is measured."""
+        return self._meter.rate
 
     def chunk_bytes(self, nbytes: int) -> int:
         """Return the best chunk size for an object, a power of two. One of two chunks or less is not split."""
@@ -233,6 +253,8 @@ class Receiver:
         return min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, recent // 2, int(self._meter.rate * WINDOW_S / 2)))
 
     def _ask(self, transfer: Transfer, now: float) -> None:
+        if transfer.chunk_bytes < CHUNK_BYTES and self._meter.rate * CHUNK_S >= 2 * transfer.chunk_bytes:
+            transfer.enlarge_chunks(self.chunk_bytes(transfer.nbytes))
         window_bytes = self._window_bytes(transfer.source, now)
         # Request the first chunk alone, because the reply may redirect the transfer to another node.
         is_settled = transfer.received_bytes or transfer.insist or transfer.source != transfer.origin
@@ -244,7 +266,7 @@ class Receiver:
             self._request(transfer, transfer.source, offset, next(self._lanes) if uses_lanes else 0)
 
     def _request(self, transfer: Transfer, node: NodeID, offset: int, lane: int = 0) -> None:
-        length = min(transfer.chunk_bytes, transfer.nbytes - offset)
+        length = transfer.length_at(offset)
         # After the first chunk, a redirect would only cost time.
         insist = transfer.insist or node != transfer.source or bool(transfer.received_bytes)
         self._effects.append(
@@ -257,6 +279,11 @@ class Receiver:
             rate.earlier_bytes = rate.nbytes if now - rate.since_s < 2 * WINDOW_S else 0
             rate.since_s, rate.nbytes = now, 0
         rate.nbytes += nbytes
+
+    def expected_bytes(self, oid: ObjectID, offset: int) -> int:
+        """Return the length of a chunk that is still missing, or 0."""
+        transfer = self.transfers.get(oid)
+        return 0 if transfer is None or offset in transfer.chunks else transfer.length_at(offset)
 
     def arrived(self, node: NodeID, oid: ObjectID, offset: int, now: float, wire_bytes: int | None = None) -> None:
         """Record that a chunk has been written to its segment, then request more chunks or finish the transfer.
@@ -273,7 +300,7 @@ class Receiver:
             transfer.wanted.remove(offset)
         transfer.chunks[offset] = True
         self._silent_s.pop(node, None)
-        length, counted = min(transfer.chunk_bytes, transfer.nbytes - offset), transfer.remaining_bytes
+        length, counted = transfer.length_at(offset), transfer.remaining_bytes
         transfer.received_bytes += length
         if not transfer.queued:
             self._streams[transfer.stream].running_bytes += transfer.remaining_bytes - counted

@@ -209,7 +209,7 @@ class Bulk:
                     server.sealed.drain()
                 for socket in ready:
                     if socket in connections:
-                        receiver.read(*connections[socket], socket)
+                        connections[socket]()
                 now = monotonic()
                 if now - checked_s >= interval_s:
                     checked_s = now

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
@@ -53,6 +54,7 @@ class BulkReceiver:
     Attributes:
         received_bytes: The number of object bytes received, after decompression.
         own_key: This node's server key. It also serves as a fallback if this node does not have a member's key.
+        sockets_changed: Whether the result of `sockets` has changed since its last call.
     """
 
     def __init__(
@@ -71,7 +73,7 @@ class BulkReceiver:
         self._is_guest = is_guest
         self.received_bytes = 0
         self.own_key = keys[0]
-        self._links_changed = True
+        self.sockets_changed = True
         self._context = context
         self._me = me
         self._keys = {key.id: key for key in keys}
@@ -91,7 +93,9 @@ class BulkReceiver:
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
         self._effects: list[Ask | Finished | Measured] = []
         self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
-        self._sealed = SealedLinks(context, lambda node: self._receiver.reconnected(node, monotonic()))
+        self._sealed = SealedLinks(
+            context, self._note_change, lambda node: self._receiver.reconnected(node, monotonic())
+        )
 
     # Members and connections.
 
@@ -133,25 +137,24 @@ class BulkReceiver:
         """Return whether a member's object transfer port was found unreachable. Any thread may call this."""
         return node in self._blocked
 
-    @property
-    def sockets_changed(self) -> bool:
-        """Whether the result of `sockets` has changed since its last call."""
-        return self._links_changed or self._sealed.have_changed
+    def _note_change(self) -> None:
+        self.sockets_changed = True
 
-    def _all_links(self) -> dict[tuple[NodeID, int], Dialled]:
-        return self._links | {(node, ~lane): link.dialled for (node, lane), link in self._sealed.links.items()}
-
-    def sockets(self) -> dict[Any, tuple[NodeID, int]]:
-        """Return the sockets to poll, as a dict of {socket: (node, connection index)}.
-
-        When a socket is readable, pass it to `read`. A sealed connection has the complement of its CURVE link's index.
-        """
-        self._links_changed = self._sealed.have_changed = False
-        return {socket: key for key, link in self._all_links().items() for socket in (link.socket, link.monitor)}
+    def sockets(self) -> dict[Any, Callable[[], None]]:
+        """Return the sockets to poll, each with the function to call when it is readable."""
+        self.sockets_changed = False
+        readers: dict[Any, Callable[[], None]] = {}
+        for lane, link in self._links.items():
+            for socket in link.socket, link.monitor:
+                readers[socket] = functools.partial(self._read, *lane, socket)
+        for lane, sealed in self._sealed.links.items():
+            for socket in sealed.dialled.socket, sealed.dialled.monitor:
+                readers[socket] = functools.partial(self._read_sealed, *lane)
+        return readers
 
     def close(self) -> None:
         """Close all connections immediately."""
-        for link in self._all_links().values():
+        for link in *self._links.values(), *(sealed.dialled for sealed in self._sealed.links.values()):
             link.close()
 
     def _dial(self, node: NodeID, lane: int, address: Address) -> Dialled | None:
@@ -164,7 +167,7 @@ class BulkReceiver:
         socket.routing_id = ROUTING_ID + self._me + bytes([lane])
         socket.sndhwm = socket.rcvhwm = 0
         self._links[node, lane] = link
-        self._links_changed = True
+        self.sockets_changed = True
         with contextlib.suppress(zmq.ZMQError):
             socket.connect(endpoint(host, port + 2))
         return link
@@ -175,7 +178,7 @@ class BulkReceiver:
             self._sealed.forget((node, lane))
             if (link := self._links.pop((node, lane), None)) is not None:
                 link.close()
-                self._links_changed = True
+                self.sockets_changed = True
 
     # Transfers.
 
@@ -194,7 +197,7 @@ class BulkReceiver:
         """
         chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
         wire.keep_buffers()
-        self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
+        self._segments.expect(oid, nbytes, extent, local_segment)
         self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)
 
     def drop(self, oid: ObjectID) -> None:
@@ -218,7 +221,6 @@ class BulkReceiver:
                 elif isinstance(effect, Finished):
                     self._finish(effect)
                 else:
-                    self._sealed.rate = effect.rate
                     self._to_loop.stage(functools.partial(self._owner.on_bandwidth_measured, effect.rate))
 
     def _request_chunk(self, ask: Ask) -> None:
@@ -243,7 +245,8 @@ class BulkReceiver:
         if not link.connected and ask.node in self._blocked:
             self._tunnel(ask.node, request)
             return
-        if self._sealed.may_carry(ask, link.socket):
+        self._sealed.prepare(ask, link.socket, self._receiver.rate)
+        if self._sealed.is_connected((ask.node, ask.lane)):
             request = wire.SEALED_REQUEST + request[1:]
         with contextlib.suppress(zmq.ZMQError):
             link.socket.send(request, DONTWAIT)
@@ -262,12 +265,13 @@ class BulkReceiver:
 
     # Replies.
 
-    def read(self, node: NodeID, lane: int, socket: Any) -> None:
+    def _read_sealed(self, node: NodeID, lane: int) -> None:
+        for header, data in self._sealed.read((node, lane)):
+            self._receive_chunk(node, header, data)
+            self.run_effects()
+
+    def _read(self, node: NodeID, lane: int, socket: Any) -> None:
         """Handle the replies of one connection unless it has been closed, and its events if `socket` is its monitor."""
-        if lane < 0:
-            for header, data in self._sealed.read((node, ~lane)):
-                self._receive_chunk(node, header, data)
-                self.run_effects()
         link = self._links.get((node, lane))
         if link is None:
             return
@@ -310,12 +314,9 @@ class BulkReceiver:
     def _receive_chunk(self, node: NodeID, header: bytes, frame: memoryview) -> None:
         """Write one chunk into its segment. An unexpected chunk, or one of the wrong length, is dropped."""
         _, oid, offset, is_compressed = wire.CHUNK_HEADER.unpack(header)
-        mapped = self._segments.objects.get(oid)
-        if mapped is None or mapped.received is None or offset in mapped.received or not 0 <= offset < mapped.nbytes:
+        mapped, length = self._segments.objects.get(oid), self._receiver.expected_bytes(oid, offset)
+        if mapped is None or mapped.received is None or not length:
             return
-        if offset % mapped.chunk_bytes:
-            return
-        length = min(mapped.chunk_bytes, mapped.nbytes - offset)
         try:
             chunk = memoryview(lz4.block.decompress(frame, uncompressed_size=length)) if is_compressed else frame
         except lz4.block.LZ4BlockError:
@@ -328,7 +329,7 @@ class BulkReceiver:
             self._receiver.stop(oid, monotonic(), _no_memory(error), full=True)
             return
         self.received_bytes += length
-        mapped.received[offset] = True
+        mapped.received[offset] = length
         self._receiver.arrived(node, oid, offset, monotonic(), len(frame))
         if mapped.parked:
             self._bulk_server.serve_parked(oid, mapped)

@@ -27,7 +27,7 @@ class Mapped:
 
     view: memoryview
     nbytes: int
-    received: dict[int, bool] | None  # the offsets of the chunks received so far; None if the object is complete
+    received: dict[int, int] | None  # {offset: length} of the chunks received so far; None if the object is complete
     used_s: float
     segment: int  # ID of the local segment that holds the object
     parked: list[ChunkRequest] = field(default_factory=list)  # requests for chunks that have not arrived yet
@@ -38,7 +38,6 @@ class Mapped:
     original: bool = False
     # The location of an object that is being received. `view` is then empty.
     extent: Extent | None = None
-    chunk_bytes: int = CHUNK_BYTES  # the size of the chunks in `received`
     complete_bytes: int = 0  # up to here, all chunks have arrived
 
     def store(self, offset: int, chunk: memoryview) -> None:
@@ -53,7 +52,7 @@ class Mapped:
         A chunk after a gap is not passed on, because its requester would conclude that this host is far ahead.
         """
         while self.received is not None and self.complete_bytes in self.received:
-            self.complete_bytes += self.chunk_bytes
+            self.complete_bytes += self.received[self.complete_bytes]
         return self.received is None or offset + length <= self.complete_bytes
 
     def read(self, offset: int, length: int) -> memoryview:
@@ -92,11 +91,9 @@ class Segments:
 
     # Receiving.
 
-    def expect(self, oid: ObjectID, nbytes: int, chunk_bytes: int, extent: Extent, segment: int) -> None:
+    def expect(self, oid: ObjectID, nbytes: int, extent: Extent, segment: int) -> None:
         """Prepare a segment of this node to receive an object. The node keeps it open until the transfer has ended."""
-        self.objects[oid] = Mapped(
-            memoryview(bytearray()), nbytes, {}, monotonic(), segment, extent=extent, chunk_bytes=chunk_bytes
-        )
+        self.objects[oid] = Mapped(memoryview(bytearray()), nbytes, {}, monotonic(), segment, extent=extent)
 
     # Serving.
 

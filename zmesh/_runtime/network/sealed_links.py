@@ -27,17 +27,13 @@ class SealedLinks:
     """The receiving ends of a node. Use it only from the transfer thread.
 
     Args:
+        changed: Called whenever `links` changes.
         closed: Called with a source whose connection was in use and is closed. Chunks on their way are lost.
-
-    Attributes:
-        rate: The bandwidth of this host, in bytes per second.
-        have_changed: Set whenever `links` changes.
     """
 
-    def __init__(self, context: Any, closed: Callable[[NodeID], None]) -> None:
+    def __init__(self, context: Any, changed: Callable[[], None], closed: Callable[[NodeID], None]) -> None:
         self.links: dict[Lane, SealedLink] = {}
-        self.rate, self.have_changed = 0, False
-        self._context, self._closed = context, closed
+        self._context, self._changed, self._closed = context, changed, closed
         self._requested_bytes: dict[Lane, int] = {}
         self._grant_due_s: dict[Lane, float] = {}  # when another grant may be requested
 
@@ -46,31 +42,35 @@ class SealedLinks:
         """Data is authenticated here, before any of it reaches the store. It stays in the CPU's cache."""
         return memoryview(bytearray(wire.FRAME_BYTES_MAX))
 
-    def may_carry(self, ask: Ask, curve_socket: Any) -> bool:
-        """Return whether a chunk may take the sealed connection. Request or give up that connection if it is due."""
+    def is_connected(self, lane: Lane) -> bool:
+        """Return whether chunks may take a link's sealed connection."""
+        return lane in self.links and self.links[lane].dialled.connected
+
+    def prepare(self, ask: Ask, curve_socket: Any, rate: int) -> None:
+        """Request or give up a connection, if that is due before this request. `rate` is this host's bandwidth."""
         link = self.links.get(lane := (ask.node, ask.lane))
         if ask.repeated:  # any connection to that source may be the reason
             for other in [other for other in self.links if other[0] == ask.node]:
                 self._close(other, RETRY_S)
-            return False
+            return
         if link is not None and link.seal.nbytes > sealed.BYTES_PER_KEY_MAX:
             self._close(lane, 0.0)
-        elif link is not None and link.dialled.connected:
-            return True
+        elif self.is_connected(lane):
+            return
         self._requested_bytes[lane] = nbytes = self._requested_bytes.get(lane, 0) + ask.length
-        if nbytes > AFTER_BYTES and self.rate >= RATE_MIN and monotonic() >= self._grant_due_s.get(lane, 0.0):
+        if nbytes > AFTER_BYTES and rate >= RATE_MIN and monotonic() >= self._grant_due_s.get(lane, 0.0):
             self._grant_due_s[lane] = monotonic() + RETRY_S
             if sealed.is_available():
                 with contextlib.suppress(zmq.ZMQError):
                     curve_socket.send(wire.GRANT, DONTWAIT)
-        return False
 
     def connect(self, lane: Lane, host: str, grant: bytes) -> None:
         """Use a grant that has arrived over CURVE."""
         if lane in self._grant_due_s and sealed.is_available():
             self._close(lane, RETRY_S)
             with contextlib.suppress(zmq.ZMQError):
-                self.links[lane], self.have_changed = SealedLink(self._context, host, grant, self._buffer), True
+                self.links[lane] = SealedLink(self._context, host, grant, self._buffer)
+                self._changed()
 
     def read(self, lane: Lane) -> Iterator[tuple[bytes, memoryview]]:
         """Yield the header and data of each chunk, valid until the next. Close the connection if it has failed."""
@@ -91,7 +91,7 @@ class SealedLinks:
             self._close(lane, RETRY_S)
 
     def forget(self, lane: Lane) -> None:
-        """Start anew with a link whose source has died or changed its key."""
+        """Reset a link whose source has died or changed its key."""
         self._close(lane, 0.0)
         self._grant_due_s.pop(lane, None)
         self._requested_bytes.pop(lane, None)
@@ -99,6 +99,7 @@ class SealedLinks:
     def _close(self, lane: Lane, retry_s: float) -> None:
         if (link := self.links.pop(lane, None)) is not None:
             link.dialled.close()
-            self._grant_due_s[lane], self.have_changed = monotonic() + retry_s, True
+            self._grant_due_s[lane] = monotonic() + retry_s
+            self._changed()
             if link.dialled.handshakes:
                 self._closed(lane[0])
