@@ -705,6 +705,19 @@ def test_earlier_files_with_host_names_stay_if_tasks_may_have_appended(tmp_path)
 
 
 @pytest.mark.expects_warnings("files.several_versions")
+@pytest.mark.parametrize(
+    ("names", "patterns"), [(["trip-journal"], ["trip-journal.{}"]), (["db", "db-journal"], ["db.{}", "db.{}-journal"])]
+)
+def test_only_the_journal_of_a_database_is_named_after_it(tmp_path, names, patterns):
+    lab = Lab(tmp_path, {})
+    for host in "ab":
+        copy = lab.send(host)
+        for name in names:
+            write(copy / name, host)
+    assert lab.fetch() == {pattern.format(host): host for pattern in patterns for host in "ab"}
+
+
+@pytest.mark.expects_warnings("files.several_versions")
 def test_each_run_has_only_its_own_files_with_host_names(tmp_path):
     lab = Lab(tmp_path, {})
     for run, hosts in enumerate(["ab", "ac", "b"]):

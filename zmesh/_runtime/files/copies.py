@@ -15,7 +15,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from zmesh._base import record_locks
@@ -157,10 +157,14 @@ def digest_of(path: str, nbytes: int = sys.maxsize) -> str:
     return ""
 
 
-def names_for_host(path: str, host: str) -> Iterator[str]:
-    """Yield the paths under which a host's version of a file may be kept: a.HOST.txt, a.HOST.2.txt, and so on."""
+def names_for_host(path: str, host: str, beside: Collection[str] = ()) -> Iterator[str]:
+    """Yield the paths under which a host's version of a file may be kept: a.HOST.txt, a.HOST.2.txt, and so on.
+
+    Args:
+        beside: Other files. If `path` is the log or journal of one of them, its name follows that of the database.
+    """
     main = re.sub(f"({wal.LOG}|{wal.INDEX}|{wal.JOURNAL})$", "", path)  # SQLite appends these to the whole name
-    stem = os.path.splitext(main)[0]
+    stem = os.path.splitext(main if main in beside else path)[0]
     suffix = path.removeprefix(stem)
     host = re.sub(r"[^\w.-]", "_", host)
     yield f"{stem}.{host}{suffix}"

@@ -76,9 +76,8 @@ class Merge:
         for version in _arrived(self._versions):
             with noting_errors(version):
                 if version.precedes_deletion:
-                    version.path = self._supersede(
-                        version.staged, next(copies.names_for_host(version.change.name, version.host))
-                    )
+                    names = copies.names_for_host(version.change.name, version.host, self._files)
+                    version.path = self._supersede(version.staged, next(names))
                 elif version.conflict:
                     self._set_aside(version)
         for version in self._versions:
@@ -304,7 +303,9 @@ def _hold_back_incomplete(group: Sequence[Version]) -> None:
 def _free_host_names(paths: Sequence[str], versions: Sequence[Version]) -> list[str]:
     """Return names with one number for a host's related files, so that they meet none of an earlier run."""
     mains = [main for path in paths for main in related.main_files(path, "-")]
-    for names in zip(*(copies.names_for_host(path, versions[0].host) for path in (*paths, *mains)), strict=True):
+    beside = [*paths, *filter(os.path.isfile, mains)]
+    candidates = [copies.names_for_host(path, versions[0].host, beside) for path in (*paths, *mains)]
+    for names in zip(*candidates, strict=True):
         if not any(map(os.path.lexists, names)):
             break
     return list(names[: len(paths)])
