@@ -1,10 +1,9 @@
-"""The least that moving an array over ZeroMQ costs: `python -m perf.benchmarks.bare_transfer`.
+"""The least that moving an array over ZeroMQ costs. `python -m perf.benchmarks.network --setting fast` prints it.
 
 Two processes without zmesh send 500 MB over loopback in chunks of 1 MiB, into new shared memory as a node does.
 This needs the package `cryptography`.
 """
 
-import argparse
 import contextlib
 import multiprocessing
 import os
@@ -19,8 +18,15 @@ from zmesh._runtime.network.bulk_frames import keep_buffers
 from zmesh._runtime.network.sealed import KEY_BYTES, Seal
 
 CHUNK_BYTES, CHUNKS, IN_FLIGHT = 1 << 20, 477, 16
+WARM_CHUNKS = 1200
 PUBLIC, SECRET = zmq.curve_keypair()
 KEY, CIPHERS = os.urandom(KEY_BYTES), ("Unencrypted", "AES-GCM", "CURVE")
+
+
+def warm_pages() -> None:
+    """Use and free memory. A virtual machine may return free pages to its host, which makes their next use slow."""
+    with open(os.memfd_create("warm"), "wb") as memory:
+        memory.writelines([bytes(CHUNK_BYTES)] * WARM_CHUNKS)
 
 
 @contextlib.contextmanager
@@ -53,6 +59,7 @@ def transfer_s(cipher: str) -> float:
     seal, buffer = Seal(KEY), memoryview(bytearray(CHUNK_BYTES))
     with dealer(cipher, is_server=False) as socket, open(os.memfd_create("array"), "wb") as memory:
         socket.connect(f"tcp://127.0.0.1:{ours.recv()}")
+        warm_pages()
         began_s = time.monotonic()
         for index in range(CHUNKS + IN_FLIGHT):
             if index < CHUNKS:
@@ -66,14 +73,7 @@ def transfer_s(cipher: str) -> float:
     return seconds
 
 
-def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    rounds = [[*map(transfer_s, CIPHERS)] for _ in range(parser.parse_args().rounds)]
+def table(rounds: list[list[float]]) -> str:
+    """Return the medians, given the seconds of each cipher in each round."""
     cells = [with_spread(list(times)) for times in zip(*rounds, strict=True)]
-    print(markdown([["", *CIPHERS], ["500 MB over bare ZeroMQ, s", *cells]]))
-
-
-if __name__ == "__main__":
-    main()
+    return markdown([["", *CIPHERS], ["500 MB over bare ZeroMQ, s", *cells]])

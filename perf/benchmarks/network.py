@@ -20,11 +20,13 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
+from perf.benchmarks import bare_transfer
 from perf.support.latency import delayed
 from perf.support.table import LEAD, OURS, Round, format_number, lead, markdown, rotated, with_spread
 from perf.workloads import network_programs, uneven_programs
 from perf.workloads.network_programs import HOSTS, PROGRAMS
 from tests.hosts.namespaces import Hosts, why_not
+from zmesh._runtime.network.sealed import cipher_class
 
 TITLES = {"zmesh": OURS, "ray": "Ray", "dask": "Dask"}
 TURN_S_MAX = 1500.0
@@ -105,6 +107,8 @@ def take_turn(system: str, python: str, rate: float, setting: str, names: Sequen
                 ]
                 figures[event["name"]] = event["seconds"], sum(sent for sent, _ in moved) / 1e6, sum(moved[own]) / 1e6
                 print(system, event["name"], *map(format_number, figures[event["name"]]), file=sys.stderr)
+            elif setting == "fast":
+                bare_transfer.warm_pages()
             before = after
             driver.stdin.write("\n")
         watchdog.cancel()
@@ -153,16 +157,15 @@ def main() -> None:
     peer = given.peers and shutil.which(given.peers)
     pythons = {"zmesh": sys.executable} | ({"ray": peer, "dask": peer} if given.peers else {})
     rate = given.rate * 1e6 * WITH_HEADERS
-    print_tables(
-        [
-            {
-                system: take_turn(system, pythons[system], rate, given.setting, given.programs)
-                for system in rotated(pythons, number)
-            }
-            for number in range(given.rounds)
-        ],
-        given.setting,
-    )
+    rounds, bare = [], []
+    for number in range(given.rounds):
+        systems = rotated(pythons, number)
+        rounds.append({one: take_turn(one, pythons[one], rate, given.setting, given.programs) for one in systems})
+        if given.setting == "fast" and cipher_class():
+            bare.append([*map(bare_transfer.transfer_s, bare_transfer.CIPHERS)])
+    print_tables(rounds, given.setting)
+    if bare:
+        print(f"\n{bare_transfer.table(bare)}")
 
 
 if __name__ == "__main__":
