@@ -222,7 +222,7 @@ def test_an_error_that_only_another_host_has_skips_no_row(monkeypatch):
 def last_offer_first(monkeypatch):
     """No helper takes an offer, and the task takes back the last one first."""
 
-    def submit(sharer, calls, offers):
+    def submit(sharer, calls, offers, capacity):
         for offer in offers:
             if offer.ref is None and offer.outcomes is None and not sharer._is_off:
                 offer.ref = object()

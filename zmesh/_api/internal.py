@@ -35,6 +35,7 @@ from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
 from zmesh._runtime.values.function_state import FunctionState as FunctionState
 from zmesh._runtime.values.importability import is_by_value
 from zmesh._runtime.values.seeded_generators import Draws as Draws
+from zmesh._runtime.values.seeded_generators import is_any_seeded as is_any_seeded
 from zmesh._runtime.values.seeded_generators import seeded_states as seeded_states
 from zmesh._runtime.values.state import THREAD
 from zmesh._runtime.values.task_errors import pack_error as pack_error

@@ -32,6 +32,11 @@ def note_seeding(before: dict[str, Any]) -> None:
             _seeded.add(name)
 
 
+def is_any_seeded() -> bool:
+    """Return whether this worker has such a generator."""
+    return bool(_seeded)
+
+
 def _states_if_seeded() -> dict[str, Any]:
     return {name: state for name, state in states().items() if name in _seeded} if _seeded else {}
 

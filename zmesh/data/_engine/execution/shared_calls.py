@@ -252,7 +252,7 @@ class Sharer:
     @property
     def _needs_trial(self) -> bool:
         """Whether a chunk must first run here, to tell this step's draws from those of other steps and of a loader."""
-        return not self._has_run_chunk and bool(internal.seeded_states())
+        return not self._has_run_chunk and internal.is_any_seeded()
 
     def _kept(self, run: GroupRun) -> GroupRun:
         """Copy the output of an earlier function, which may reuse its arrays."""
@@ -316,7 +316,10 @@ class Sharer:
         self._due_s = self._began_s + SAMPLE_S
 
     def _may_offer(self, calls: _Calls) -> bool:
-        return not self._is_off and self._is_slow(calls) and self._helpers().capacity() != 0
+        return self._wants_help(calls) and self._helpers().capacity() != 0
+
+    def _wants_help(self, calls: _Calls) -> bool:
+        return not self._is_off and self._is_slow(calls)
 
     def _is_slow(self, calls: _Calls) -> bool:
         if self._call_s < CALL_MIN_S or self._output_bytes > self._task.block_bytes:
@@ -330,11 +333,12 @@ class Sharer:
         self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * self._workers())
         try:
             while True:
-                while offered < count and self._has_room(offers) and self._may_offer(calls):
+                capacity = self._helpers().capacity()
+                while offered < count and self._has_room(offers, capacity) and self._wants_help(calls):
                     offers.append(self._offer(offered, count))
                     offered = offers[-1].stop
                 if not self._needs_trial:
-                    self._submit(calls, offers)
+                    self._submit(calls, offers, capacity)
                 if not offers:
                     return
                 if (outcomes := offers[0].outcomes) is not None:
@@ -378,15 +382,15 @@ class Sharer:
         with nullcontext() if is_late else internal.keeping_cpu():
             return api.wait(refs, timeout=timeout, fetch_local=False)[0] if refs else []
 
-    def _has_room(self, offers: deque[_Offer]) -> bool:
+    def _has_room(self, offers: deque[_Offer], capacity: int | None) -> bool:
         """Return whether to offer another chunk. The output of unread ones is outside the execution's memory budget."""
         chunk_bytes = self._output_bytes * self._chunk_calls()
         unfinished = sum(offer.outcomes is None for offer in offers)
         nbytes = unfinished * chunk_bytes + sum(offer.nbytes for offer in offers)
         fits = len(offers) < 2 or nbytes < self._task.max_bytes
         # More actors may be lent at any time. Each is kept busy, and so is this one.
-        offers_max = max(self._offers_max, (self._helpers().capacity() or 0) + 1)
-        return fits and unfinished < offers_max and len(offers) - unfinished < UNREAD_MAX
+        offers_max = max(self._offers_max, (capacity or 0) + 1)
+        return capacity != 0 and fits and unfinished < offers_max and len(offers) - unfinished < UNREAD_MAX
 
     def _offer_remainder(self, offers: deque[_Offer], done: _Offer) -> None:
         """Offer the calls that a chunk has not made because it overran. None follow an error that ends the task."""
@@ -405,11 +409,11 @@ class Sharer:
     def _offer(self, start: int, stop: int) -> _Offer:
         return _Offer(start, min(stop, start + self._chunk_calls()))
 
-    def _submit(self, calls: _Calls, offers: deque[_Offer]) -> None:
+    def _submit(self, calls: _Calls, offers: deque[_Offer], capacity: int | None) -> None:
         """Make further offers available to helpers, as many as may run at once."""
         waiting = [offer for offer in offers if offer.ref is None and offer.outcomes is None and not self._is_off]
         in_flight = sum(offer.ref is not None for offer in offers)
-        if (capacity := self._helpers().capacity()) is not None:
+        if capacity is not None:
             waiting = waiting[1:][: max(0, capacity - in_flight)]  # actors give nothing back, so one is left over
         elif self._task.calls_max:
             del waiting[self._task.calls_max - in_flight :]
