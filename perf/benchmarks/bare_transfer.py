@@ -18,15 +18,8 @@ from zmesh._runtime.network.bulk_frames import keep_buffers
 from zmesh._runtime.network.sealed import KEY_BYTES, Seal
 
 CHUNK_BYTES, CHUNKS, IN_FLIGHT = 1 << 20, 477, 16
-WARM_CHUNKS = 1200
 PUBLIC, SECRET = zmq.curve_keypair()
 KEY, CIPHERS = os.urandom(KEY_BYTES), ("Unencrypted", "AES-GCM", "CURVE")
-
-
-def warm_pages() -> None:
-    """Use and free memory. A virtual machine may return free pages to its host, which makes their next use slow."""
-    with open(os.memfd_create("warm"), "wb") as memory:
-        memory.writelines([bytes(CHUNK_BYTES)] * WARM_CHUNKS)
 
 
 @contextlib.contextmanager
@@ -59,7 +52,6 @@ def transfer_s(cipher: str) -> float:
     seal, buffer = Seal(KEY), memoryview(bytearray(CHUNK_BYTES))
     with dealer(cipher, is_server=False) as socket, open(os.memfd_create("array"), "wb") as memory:
         socket.connect(f"tcp://127.0.0.1:{ours.recv()}")
-        warm_pages()
         began_s = time.monotonic()
         for index in range(CHUNKS + IN_FLIGHT):
             if index < CHUNKS:

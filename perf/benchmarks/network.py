@@ -107,8 +107,6 @@ def take_turn(system: str, python: str, rate: float, setting: str, names: Sequen
                 ]
                 figures[event["name"]] = event["seconds"], sum(sent for sent, _ in moved) / 1e6, sum(moved[own]) / 1e6
                 print(system, event["name"], *map(format_number, figures[event["name"]]), file=sys.stderr)
-            elif setting == "fast":
-                bare_transfer.warm_pages()
             before = after
             driver.stdin.write("\n")
         watchdog.cancel()
