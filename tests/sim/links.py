@@ -37,7 +37,7 @@ class Links:
         self.clock, self.latency_s = clock, latency_s
         self.handlers = {Ask: self._ask, Finished: self._finished, Measured: measured}
         self.on_finished = finished
-        self.dead, self.sizes = set(), {}
+        self.dead, self.guests, self.sizes = set(), set(), {}
         self.links = {host: Link(rate, lambda node: node not in self.dead) for host, rate in rates.items()}
 
     @property
@@ -47,7 +47,8 @@ class Links:
     def fetch(self, host, oid, nbytes, origin):
         link = self.links[host]
         self.links[origin].complete[oid], self.sizes[oid] = True, nbytes
-        link.receiver.start(oid, 1, nbytes, origin, self.clock.now, link.receiver.chunk_bytes(nbytes))
+        chunk_bytes = link.receiver.chunk_bytes(nbytes, is_from_guest=origin in self.guests)
+        link.receiver.start(oid, 1, nbytes, origin, self.clock.now, chunk_bytes)
         if not link.is_polling:
             self._poll(host)
         self._run(host)

@@ -60,6 +60,25 @@ def test_many_small_objects_are_not_split_before_the_link_is_measured():
     assert sizes[0] < 200_000 <= min(sizes[50:])
 
 
+@pytest.mark.parametrize("is_later_guest", [False, True])
+@pytest.mark.parametrize("rate", [50e3, 200e3, 5e6])
+def test_a_fast_peer_does_not_make_the_chunks_of_a_slow_one_time_out(rate, is_later_guest):
+    clock, finished = Mesh(0), []
+    slow, fast, host = b"slow....", b"fast....", b"host...."
+    links = Links(clock, {slow: rate, fast: 1e9, host: 1e9}, lambda _, effect: finished.append(effect.error))
+    links.guests = {slow} if is_later_guest else set()
+    for origin in (fast, slow) if is_later_guest else (slow, fast):
+        links.fetch(host, origin + bytes(20), 10 * MB, origin)
+        clock.run(0.05)
+    clock.until(lambda: len(finished) == 2, 1000)
+    assert (finished, links.links[slow].sent_bytes) == (["", ""], 10 * MB)
+
+
+def test_a_chain_on_fast_links_keeps_the_chunks_for_which_it_was_chosen():
+    rates = {b"host%04d" % n: 10 * RATE for n in range(33)}
+    assert Broadcast(32, 8 * MB, rates).transfers() < 1.6 / 10
+
+
 def test_trials_take_little_of_a_slow_link():
     assert Broadcast(8, 10 * MB, {b"host%04d" % n: RATE / 10 for n in range(9)}).transfers() < 10 * 1.4
 

@@ -187,10 +187,15 @@ class Receiver:
         """The bandwidth of this host in bytes per second, or 0 until it is measured."""
         return self._meter.rate
 
-    def chunk_bytes(self, nbytes: int) -> int:
-        """Return the best chunk size for an object, a power of two. One of two chunks or less is not split."""
+    def chunk_bytes(self, nbytes: int, *, is_from_guest: bool = False) -> int:
+        """Return the best chunk size for an object, a power of two. One of two chunks or less is not split.
+
+        Args:
+            is_from_guest: It is on a remote client, whose link may be far slower than this host's.
+        """
+        rate = 0 if is_from_guest else self._meter.rate
         batch_bytes = nbytes * (1 + len(self.transfers))  # many objects fill a chain without being split
-        wanted = int(self._meter.rate * CHUNK_S) or min(batch_bytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
+        wanted = int(rate * CHUNK_S) or min(batch_bytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
         wanted = max(wanted, nbytes // CHUNKS_MAX, CHUNK_BYTES_MIN)
         size = 1 << (wanted.bit_length() - 1)
         return min(CHUNK_BYTES, size if nbytes > 2 * size else 2 * size)
@@ -247,14 +252,23 @@ class Receiver:
             transfer.received_s = now
             self._ask(transfer, now)
 
-    def _window_bytes(self, source: NodeID, now: float) -> int:
+    def _recent_bytes(self, source: NodeID, now: float) -> int:
         rate = self._rates.get(source)
-        recent = rate.nbytes + rate.earlier_bytes if rate is not None and now - rate.since_s < 2 * WINDOW_S else 0
+        return rate.nbytes + rate.earlier_bytes if rate is not None and now - rate.since_s < 2 * WINDOW_S else 0
+
+    def _window_bytes(self, source: NodeID, now: float) -> int:
+        recent = self._recent_bytes(source, now)
         return min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, recent // 2, int(self._meter.rate * WINDOW_S / 2)))
 
+    def _adapt_chunks(self, transfer: Transfer, now: float) -> None:
+        """Enlarge the chunks from an origin that has proved fast. In a chain, each host would delay the next."""
+        if transfer.source == transfer.origin and transfer.chunk_bytes < CHUNK_BYTES and self._meter.rate:
+            size = self.chunk_bytes(transfer.nbytes)
+            if transfer.chunk_bytes < size <= 2 * self._recent_bytes(transfer.source, now):  # far from a timeout
+                transfer.enlarge_chunks(size)
+
     def _ask(self, transfer: Transfer, now: float) -> None:
-        if transfer.chunk_bytes < CHUNK_BYTES and self._meter.rate * CHUNK_S >= 2 * transfer.chunk_bytes:
-            transfer.enlarge_chunks(self.chunk_bytes(transfer.nbytes))
+        self._adapt_chunks(transfer, now)
         window_bytes = self._window_bytes(transfer.source, now)
         # Request the first chunk alone, because the reply may redirect the transfer to another node.
         is_settled = transfer.received_bytes or transfer.insist or transfer.source != transfer.origin

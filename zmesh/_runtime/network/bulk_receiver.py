@@ -195,7 +195,8 @@ class BulkReceiver:
         The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
         local segment's memory.
         """
-        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
+        is_from_guest = origin in self._tunnelled and not self._is_guest
+        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes, is_from_guest=is_from_guest)
         wire.keep_buffers()
         self._segments.expect(oid, nbytes, extent, local_segment)
         self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)
