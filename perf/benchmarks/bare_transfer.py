@@ -19,7 +19,7 @@ from zmesh._runtime.network.sealed import KEY_BYTES, Seal
 
 CHUNK_BYTES, CHUNKS, IN_FLIGHT = 1 << 20, 477, 16
 PUBLIC, SECRET = zmq.curve_keypair()
-KEY, CIPHERS = os.urandom(KEY_BYTES), ("Unencrypted", "AES-GCM", "CURVE")
+KEY, CIPHERS = os.urandom(KEY_BYTES), ("unencrypted", "AES-GCM", "CURVE")
 
 
 @contextlib.contextmanager
@@ -68,4 +68,5 @@ def transfer_s(cipher: str) -> float:
 def table(rounds: list[list[float]]) -> str:
     """Return the medians, given the seconds of each cipher in each round."""
     cells = [with_spread(list(times)) for times in zip(*rounds, strict=True)]
-    return markdown([["", *CIPHERS], ["500 MB over bare ZeroMQ, s", *cells]])
+    rows = [[f"500 MB over bare ZeroMQ, {cipher}, s", cell] for cipher, cell in zip(CIPHERS, cells, strict=True)]
+    return markdown([["", "Ideal"], *rows])
