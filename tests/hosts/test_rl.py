@@ -25,6 +25,7 @@ zmesh.init()
 """
 
 
+@pytest.mark.expects_warnings("rl.unused_gpu", "rl.restart")  # the GPU is only declared, and a host is killed
 def test_learners_can_use_a_remote_gpu_and_data_parallel_training_survives_a_host_failure():
     with Cluster(2, store="100M") as cluster:
         cluster.up(0)
