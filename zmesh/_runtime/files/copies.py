@@ -465,7 +465,7 @@ def _make_way(copy: str, name: str, record: Record) -> list[tuple[str, str]]:
         os.unlink(path)
     elif os.path.lexists(path):
         aside = os.path.join(RETURNED, f"{os.uname().nodename}.{record.id[:6]}.{record.revision}", name)
-        names = itertools.chain([aside], names_for_host(aside, os.uname().nodename))
+        names = itertools.chain([aside], names_for_host(aside, os.uname().nodename, related.main_files(aside, "-")))
         free = next(other for other in names if not os.path.lexists(os.path.join(copy, other)))
         os.makedirs(os.path.dirname(os.path.join(copy, free)), exist_ok=True)
         os.rename(path, os.path.join(copy, free))
