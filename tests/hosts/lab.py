@@ -66,7 +66,7 @@ class Lab:
         self.hosts = stack.enter_context(Hosts(count + 1))
         self.names = list("abcdefgh"[:count])
         self.packages = Path(self.hosts.directory, "index")
-        for package in distributions([*requirements_of(""), "cryptography", "uv", "setuptools", "tqdm"]):
+        for package in distributions([*requirements_of(""), *requirements_of("lab"), "setuptools", "tqdm"]):
             archive = wheels.of_installed(package, is_local=False)
             archive.write(self.published(package.name) / os.path.basename(archive.key))
         with self.hosts.inside(0):

@@ -206,6 +206,7 @@ def test_a_grant_is_requested_once_and_only_for_much_data_on_a_fast_link(rate, e
     links, socket = sealed_links.SealedLinks(None, print, print), Mock()
     for length in sealed_links.AFTER_BYTES, excess, 0:
         links.prepare(Ask(b"source", b"object", 1, 0, length, insist=False), socket, rate)
+        assert not links.is_connected((b"source", 0))
     assert socket.send.call_count == asks
 
 
