@@ -10,6 +10,8 @@ import math
 import os
 import random
 import threading
+from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,13 +20,15 @@ pytest.importorskip("polars", reason="in the extra `data`")
 pytest.importorskip("pandas", reason="in the extra `libraries`")
 
 import numpy as np  # noqa: E402
+import pyarrow.parquet as pq  # noqa: E402
 
 import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data._engine import chain  # noqa: E402
-from zmesh.data._engine.execution import shared_calls  # noqa: E402
+from zmesh.data._engine.execution import rehearsal, shared_calls  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
+from zmesh.data._engine.formats import bundles  # noqa: E402
 
 SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:72").split(":")))
 
@@ -87,6 +91,12 @@ STEPS = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def separate_files(monkeypatch):
+    """Give each small file its own table, as if it were remote or compressed."""
+    monkeypatch.setattr(bundles, "FILES_MAX", 1)
+
+
 @contextlib.contextmanager
 def always_helped(rng, moved):
     """Move every call that can move. The helpers are this process, but get and return pickles."""
@@ -111,7 +121,8 @@ def always_helped(rng, moved):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shared_calls.internal, "keeping_cpu", contextlib.nullcontext)
         patch.setattr(shared_calls, "WINDOW_CHUNKS", rng.choice([2, 1000]))
-        patch.setattr(chain, "READ_AHEAD_MARGIN", rng.choice([0.01, 1, 8]))
+        patch.setattr(chain, "REHEARSAL_MARGIN", rng.choice([0.01, 1, 8]))
+        patch.setattr(rehearsal, "RECORDING_S", 0.0)
         patch.setattr(RunSettings, "may_use_idle_workers", True)
         patch.setattr(shared_calls.Sharer, "_is_slow", lambda *_: rng.random() < 0.9)
         patch.setattr(shared_calls, "SAMPLE_S", rng.choice([0.0, 1e-4, 1e-3]))
@@ -157,43 +168,129 @@ def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch, tmp_path):
 
     expected = outcome_of(build())
     with always_helped(rng, moved):
-        checks, check = [], chain._ChainInput.is_reproducible.fget
-        spy = property(lambda source: checks.append(check(source)) or checks[-1])
-        monkeypatch.setattr(chain._ChainInput, "is_reproducible", spy)
-        outcome = outcome_of(build())
-        if not all(checks):  # the output has outgrown its prediction and its block, which then may end elsewhere
-            chain.READ_AHEAD_MARGIN = math.inf
-            outcome = outcome_of(build())
-        assert outcome == expected
+        assert outcome_of(build()) == expected
     assert moved or len(expected) == 3 or not any(rows != "[]" for _, rows in expected[0])
 
 
+def small_files(directory, cuts):
+    """Return a dataset of one piece, which has a table for each range of ids."""
+    directory.mkdir()
+    for start, end in itertools.pairwise(cuts):
+        ids = range(start, end)
+        pq.write_table(pa.table({"id": ids, "score": [math.nan] * len(ids)}), directory / f"{start:03}.parquet")
+    return data.read_parquet(directory, override_num_blocks=1)
+
+
+def growing_step(rng, dataset, kind, log):
+    """Add a step that logs its calls, and whose output is much larger for some range of ids."""
+    large = range(start := rng.randrange(200), start + rng.choice([1, 10, 200]))
+    size, bad_id = rng.choice([0, 2000]), rng.randrange(400)
+
+    def note(*ids):
+        with open(log, "a") as file:
+            file.write(f"{[*map(int, ids)]}\n")
+
+    def for_row(row):
+        note(row["id"])
+        if row["id"] == bad_id:
+            raise KeyError(bad_id)
+        return row | {"data": bytes(size * (row["id"] in large)), "rare": None if row["id"] % 3 else 1}
+
+    def for_batch(batch):
+        note(*batch["id"])
+        cells = [bytes(size * (number in large)) for number in batch["id"]]
+        return {"id": batch["id"], "score": batch["score"], "data": cells, "rows": [len(cells)] * len(cells)}
+
+    return {
+        "map": lambda: dataset.map(for_row, on_error="skip"),
+        "flat_map": lambda: dataset.flat_map(lambda row: [for_row(row)] * (row["id"] % 3), on_error="skip"),
+        "filter": lambda: dataset.filter(lambda row: note(row["id"]) or row["id"] not in large),
+        "expression": lambda: dataset.filter(expr=f"id != {bad_id}"),
+        "batches": lambda: dataset.map_batches(for_batch, batch_size=rng.choice([1, 2, 7])),
+    }[kind]()
+
+
 @pytest.mark.usefixtures("two_cpus")
-@pytest.mark.parametrize("files", [1, 40])
-def test_sudden_growth_repeats_no_call_and_moves_only_the_blocks_of_small_files(monkeypatch, tmp_path, files):
+@pytest.mark.expects_warnings("data.skipped_rows")
+@pytest.mark.parametrize("seed", SEEDS[::2])
+def test_sudden_growth_among_small_files_moves_no_block_and_repeats_only_batches(seed, monkeypatch, tmp_path):
+    rng = random.Random(seed)
+    kinds = rng.choices(["map", "flat_map", "filter", "expression", "batches"], k=rng.randint(1, 3))
+    dataset = small_files(tmp_path / "rows", [0, *sorted(rng.sample(range(1, 200), rng.choice([20, 60]))), 200])
+    logs = [tmp_path / f"{number}.log" for number in range(len(kinds))]
+    for kind, log in zip(kinds, logs, strict=True):
+        dataset = growing_step(rng, dataset, kind, log)
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", rng.choice([20_000, 100_000]))
+
+    def run():
+        for log in logs:
+            log.write_text("")
+        return outcome_of(dataset), [Counter(log.read_text().splitlines()) for log in logs]
+
+    expected, expected_calls = run()
+    with always_helped(rng, []):
+        outcome, calls = run()
+    assert outcome == expected
+    exact = kinds.index("batches") if "batches" in kinds else len(kinds)
+    assert calls[:exact] == expected_calls[:exact]
+    assert all(made >= needed for made, needed in zip(calls, expected_calls, strict=True))
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.parametrize("fault", [None, "put", "get"])
+def test_the_next_task_uses_the_calls_beyond_a_block_or_else_repeats_them(monkeypatch, tmp_path, fault):
     def grow(row):
         with open(log, "a") as file:
             file.write(f"{row['id']}\n")
-        return row | {"data": bytes(1000 * (row["id"] >= 150))}
+        return row | {"data": bytes(1000 * (row["id"] >= 50))}
 
     def blocks():
         log.write_text("")
-        rows = data.read_csv(tmp_path / "rows", override_num_blocks=1).map(grow)
-        return [table["id"].to_pylist() for table in zmesh.get(rows.to_arrow_refs())]
+        return [table["id"].to_pylist() for table in zmesh.get(files.map(grow).to_arrow_refs())]
 
-    log = tmp_path / "calls"
-    (tmp_path / "rows").mkdir()
-    for number, ids in enumerate(np.array_split(range(400), files)):
-        (tmp_path / "rows" / f"{number:03}.csv").write_text("\n".join(["id", *map(str, ids)]))
+    def fail(_):
+        raise (zmesh.exceptions.SerializationError if fault == "put" else zmesh.exceptions.ObjectLostError)(fault)
+
+    log, files = tmp_path / "calls", small_files(tmp_path / "rows", range(0, 401, 10))
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
-    expected, stored, store = blocks(), [], chain._store_replicated
-    monkeypatch.setattr(chain, "_store_replicated", lambda table: stored.append(len(table)) or store(table))
+    if fault:
+        monkeypatch.setattr(rehearsal, "api", SimpleNamespace(**{"put": zmesh.put, "get": zmesh.get, fault: fail}))
+    expected = blocks()
     with always_helped(random.Random(0), []):
-        chain.READ_AHEAD_MARGIN, shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 8, 1000, lambda *_: True
-        helped = blocks()
+        chain.REHEARSAL_MARGIN, shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 8, 1000, lambda *_: True
+        assert blocks() == expected
     assert len(expected) > 1
-    assert [*itertools.chain(*helped)] == sorted(map(int, log.read_text().split())) == [*range(400)]
-    assert helped == expected if files == 1 else sum(stored) == 400
+    assert (sorted(map(int, log.read_text().split())) == [*range(400)]) == (fault is None)
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.expects_warnings("data.skipped_rows")
+@pytest.mark.parametrize("on_error", ["raise", "skip"])
+def test_a_rehearsal_reports_a_damaged_file_in_its_turn(tmp_path, on_error):
+    small_files(tmp_path / "rows", range(41))
+    damaged = tmp_path / "rows" / "030.parquet"
+    damaged.write_bytes(b"PAR1" + b"\xff" * 40 + damaged.read_bytes()[44:])
+    dataset = data.read_parquet(tmp_path / "rows", override_num_blocks=1, on_error=on_error)
+    dataset = dataset.map(lambda row: {"id": 1 // (row["id"] - 20)}, on_error=on_error)
+    expected = outcome_of(dataset)
+    with always_helped(random.Random(0), moved := []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
+        assert outcome_of(dataset) == expected
+    assert moved
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_a_function_may_reuse_its_array_if_each_file_has_one_row(tmp_path):
+    def fill(row):
+        buffer = vars(np).setdefault("_test_buffer", np.zeros(1))  # as a library would own it
+        buffer[:] = row["id"]
+        return {"id": buffer}
+
+    dataset = small_files(tmp_path / "rows", range(41)).map(fill).map(lambda row: {"id": row["id"][0]})
+    with always_helped(random.Random(0), moved := []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
+        assert [row["id"] for row in dataset.take_all()] == [*range(40)]
+    assert moved
 
 
 @pytest.mark.usefixtures("two_cpus")

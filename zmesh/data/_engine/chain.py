@@ -24,7 +24,8 @@ from zmesh.data._engine import allocators, blocks, kernels
 from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.execution import missing_columns
-from zmesh.data._engine.execution.read_ahead import BARRIER, fenced, is_reading_ahead
+from zmesh.data._engine.execution.read_ahead import barriers, fenced
+from zmesh.data._engine.execution.rehearsal import Rehearsal, load_unused, store_unused
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.steps import (
@@ -42,10 +43,9 @@ from zmesh.data._engine.task_context import (
     column_reports,
     last_file,
 )
-from zmesh.runtime_context import get_runtime_context
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
-READ_AHEAD_MARGIN = 8  # a table is fed early only if the output of each row could be this many times larger
+REHEARSAL_MARGIN = 8  # tables are rehearsed if they would fit into the block with this many times the usual output
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
 
 
@@ -58,6 +58,7 @@ class TaskResult:
         rest: The row of the piece from which another task must resume, or None if the piece is finished.
         seconds: The duration of the task.
         skipped, warnings, divisions, columns, fallbacks: See `Diagnostics`.
+        recorded: `TaskContext.recorded` for the task that resumes the piece.
     """
 
     blocks: Sequence[Block]
@@ -68,6 +69,7 @@ class TaskResult:
     divisions: Sequence[tuple[int, str, bool]] = ()
     columns: ColumnReports = field(default_factory=dict)
     fallbacks: Sequence[tuple[str, str]] = ()
+    recorded: Any = None
 
 
 class _BufferedTable(NamedTuple):
@@ -84,6 +86,7 @@ class _ChainInput:
     Attributes:
         output_bytes: The size of what the chain has buffered or produced so far.
         rest: The row from which another task must resume, or None if all input was consumed.
+        unfenced_steps: The first steps, as far as they process each table at once. They can be rehearsed.
     """
 
     def __init__(
@@ -106,63 +109,44 @@ class _ChainInput:
         # Where a block ends must not depend on which batches a helper has computed; see shared_calls.py.
         has_helpers = any(step.shares_batches for step in steps)
         self._size_of = allocators.copied_size_of if has_helpers else allocators.size_of
-        self._row_bytes = 0.0  # the output for each input row, when no input was last pending
-        self._predicted_bytes_max = math.inf  # up to this output, it was right to feed tables early
-        self._has_mispredicted = False
+        self._task = task
+        self.unfenced_steps: list[Step] = []
         self.output_bytes = 0
         self.rest: int | None = None
 
     def __iter__(self) -> Iterator[Any]:
         skip_rows = self._start  # earlier tasks have already processed these
-        fed_rows = slices = 0
+        fed_rows = 0
         slice_rows = max(self._first_slice_rows, self._batch_rows)
-        for table in computed(self._tables) if self._may_slice else self._tables:
+        tables = Rehearsal(computed(self._tables) if self._may_slice else self._tables, self.unfenced_steps, self._task)
+        for table in tables:
             if skip_rows and skip_rows >= len(table):
                 skip_rows -= len(table)
                 continue
-            yield from self._barriers(fed_rows, 0, is_small=slices < 2)
+            yield from barriers()
             if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._stop_at_bytes:
                 self.rest = self._start + fed_rows
                 return
             remaining = table.load() if isinstance(table, LazyTable) else table
             remaining, skip_rows = remaining.slice(skip_rows) if skip_rows else remaining, 0
+            if fed_rows:
+                # A table that takes several slices has enough calls of its own.
+                table_rows_max = self._whole_batches(slice_rows * GROWTH) if self._may_slice else math.inf
+                fitting = self._free_bytes * fed_rows / (self.output_bytes + 1)
+                tables.rehearse(remaining, fed_rows, fitting / REHEARSAL_MARGIN, table_rows_max)
             if not self._may_slice:
                 fed_rows += len(remaining)
                 yield remaining
                 continue
-            slices = 0
             while len(remaining):
-                grown_rows = self._whole_batches(slice_rows * GROWTH)
-                is_small = not slices and len(remaining) <= grown_rows
-                yield from self._barriers(fed_rows, len(remaining), is_small=is_small)
+                yield from barriers()
                 if self.output_bytes >= self._stop_at_bytes:
                     self.rest = self._start + fed_rows
                     return
-                slice_rows = grown_rows if is_reading_ahead() else self._next_slice_rows(slice_rows, fed_rows)
+                slice_rows = self._next_slice_rows(slice_rows, fed_rows)
                 yield remaining.slice(0, slice_rows)
                 fed_rows += min(slice_rows, len(remaining))
-                remaining, slices = remaining.slice(slice_rows), slices + 1
-
-    @property
-    def is_reproducible(self) -> bool:
-        """Whether the block ends where it would in another attempt, which feeds no table early."""
-        return not self._has_mispredicted or self.output_bytes < self._block_bytes
-
-    def _barriers(self, fed_rows: int, rows: int, *, is_small: bool) -> Iterator[Any]:
-        """Hold up a step that reads ahead, unless its pending output is too small to affect the next `rows` rows.
-
-        Args:
-            is_small: The table takes one slice, as a small file does. A larger one has enough calls of its own.
-        """
-        while is_reading_ahead():
-            bytes_max = min(self._predicted_bytes_max, self._block_bytes * fed_rows / max(1, fed_rows + rows))
-            fits = 0 < READ_AHEAD_MARGIN * self._row_bytes * (fed_rows + rows) < bytes_max
-            if is_small and fits and self.output_bytes < bytes_max and not get_runtime_context().get_attempt_number():
-                self._predicted_bytes_max = bytes_max
-                return
-            yield BARRIER
-        self._row_bytes = (self.output_bytes + 1) / fed_rows if fed_rows else 0.0
-        self._predicted_bytes_max = math.inf
+                remaining = remaining.slice(slice_rows)
 
     def gathered(self, tables: Iterable[Table | Frame]) -> Iterator[Any]:
         """Yield all rows as one table, or as block-sized tables if that would be too large. Update `output_bytes`."""
@@ -173,14 +157,12 @@ class _ChainInput:
                 buffered.append(_BufferedTable(part, part_bytes, last_file()))
                 total_bytes, buffered_bytes = total_bytes + part_bytes, buffered_bytes + part_bytes
                 self.output_bytes = max(self.output_bytes, total_bytes)
-                self._has_mispredicted |= self.output_bytes >= self._predicted_bytes_max
                 while buffered_bytes > self._max_bytes and len(buffered) > 1:
                     ends = list(itertools.accumulate(entry.bytes for entry in buffered))
                     count = max(1, bisect.bisect_right(ends, self._block_bytes))
                     buffered_bytes -= ends[count - 1]
                     yield _pop_concatenated(buffered, count)
         table = part = None  # release the memory before the next steps run
-        self._predicted_bytes_max = math.inf
         yield _pop_concatenated(buffered, len(buffered))
 
     def _split_if_large(self, table: Table | Frame) -> Iterator[tuple[Any, int]]:
@@ -196,15 +178,15 @@ class _ChainInput:
         for start in range(0, len(table), rows):
             yield from self._split_if_large(table.slice(start, rows))
 
+    @property
+    def _free_bytes(self) -> int:
+        return self._block_bytes - self.output_bytes % self._block_bytes
+
     def _next_slice_rows(self, slice_rows: int, fed_rows: int) -> int:
         """Return the size of the next input slice: enough to fill the block, judging by the output so far."""
         if not fed_rows:
             return slice_rows
-        fitting = (
-            int((self._block_bytes - self.output_bytes % self._block_bytes) * fed_rows / self.output_bytes)
-            if self.output_bytes
-            else slice_rows * GROWTH
-        )
+        fitting = int(self._free_bytes * fed_rows / self.output_bytes) if self.output_bytes else slice_rows * GROWTH
         return self._whole_batches(min(slice_rows * GROWTH, fitting))
 
     def _whole_batches(self, rows: int) -> int:
@@ -235,6 +217,8 @@ def run_chain(
     source = _ChainInput(tables, steps, task, rows_max)
     outputs: list[Block] = []
     last = None
+    if task.recorded is not None:
+        load_unused(steps, task.recorded)
     with collect_diagnostics() as diagnostics:
         try:
             for table in _apply_steps(source, steps, task, rows_max):
@@ -247,7 +231,6 @@ def run_chain(
                     error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
             raise
     assert last is not None
-    keeps = keeps or not source.is_reproducible
     if diagnostics.skipped and not (outputs or len(last)):
         report_caught("all rows of a block were skipped because of errors")
     outputs.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))
@@ -261,6 +244,7 @@ def run_chain(
         [*diagnostics.divisions],
         diagnostics.columns,
         [*diagnostics.fallbacks.items()],
+        None if source.rest is None else store_unused(steps),
     )
 
 
@@ -284,6 +268,8 @@ def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, 
         stream = step.run(stream, task)
         if step.gathers or is_uneven or task.has_batches or (step.is_udf and not step.may_share_calls):
             stream = fenced(stream)  # these would not pass on a barrier
+        elif len(source.unfenced_steps) == number:
+            source.unfenced_steps.append(step)
         task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
     stream = map(kernels.as_table, computed(stream))
     if steps and steps[-1].whole:

@@ -337,6 +337,7 @@ def rebatch(
     origin: Callable[[], str] = str,
     splits: bool = True,
     marker: Table | None = None,
+    buffered: list[Table] | None = None,
 ) -> Iterator[Table]:
     """Yield tables of `size` rows; the last may be smaller. None yields one table, and PER_TABLE the input tables.
 
@@ -344,13 +345,13 @@ def rebatch(
         origin: Returns the source of the most recent table, for error messages.
         splits: If False, the batches that one input table completes are yielded as one table.
         marker: A table that is passed on at once.
+        buffered: The rows that wait for a batch to fill. The list is kept up to date whenever a table is requested.
     """
     if size == PER_TABLE:
         yield from tables
         return
-    buffered: list[Any] = []
-    origins: list[str] = []
-    count = 0
+    buffered = [] if buffered is None else buffered
+    origins, count = [""] * len(buffered), sum(map(len, buffered))
     for table in tables:
         if table is marker:
             yield table
@@ -364,7 +365,7 @@ def rebatch(
         step = size if splits else count - count % size
         for start in range(0, count - count % size, step):
             yield combined.slice(start, step)
-        buffered = [combined.slice(count - count % size)] if count % size else []
+        buffered[:] = [combined.slice(count - count % size)] if count % size else []
         origins = origins[-1:] if buffered else []
         count %= size
     if buffered and (count or size is None) and not drop_last:

@@ -1,11 +1,13 @@
 """Steps: the per-block operations of a plan. A step takes tables and yields tables, and may call a user function."""
 
+import copy
 import functools
 import inspect
 import itertools
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -17,7 +19,7 @@ from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
-from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput
+from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput, have_same_cells
 from zmesh.data._engine.execution.read_ahead import BARRIER
 from zmesh.data._engine.execution.shared_calls import Outcome, collect, sharer_of, with_outcomes
 from zmesh.data._engine.lazy_modules import asyncio
@@ -37,6 +39,8 @@ GROWTH = 8  # the maximum ratio of one input slice to the previous one
 BUFFERED_ROWS_MAX = 1 << 15  # output rows that are buffered as dicts before they become a table
 QUERY_ROWS_MIN = 10_000  # a smaller frame is processed in less time than a query takes to plan
 ASYNC_MAX = 16  # the maximum number of concurrent calls of an `async def` function
+
+RunsWithOutcomes = Iterable[tuple[GroupRun, Iterator[Outcome | None]]]  # see `Sharer.with_outcomes`
 
 
 @dataclass(frozen=True)
@@ -113,7 +117,7 @@ class Step:
 
     @property
     def may_share_calls(self) -> bool:
-        """Whether other workers can make some of its calls, through a method `outcomes`; see shared_calls.py."""
+        """Whether other workers can make some of its calls, through the methods `runs`, `outcomes` and `results`."""
         return False
 
     @property
@@ -263,16 +267,40 @@ class BatchStep(UdfStep):
         if self.size != blocks.PER_TABLE:
             return super()._run(tables, task)
         record_fallback(self.name, "it calls a Python function")
-        if self._converts_runs:
-            return self._apply_to_runs(tables, task)
-        if sharer_of(self) is not None:
-            return self._apply_with_help(map(_as_run, tables), task)
+        if self._converts_runs or sharer_of(self) is not None:
+            return self.results(with_outcomes(self, self.runs(tables, [])), task)
         return self.apply((group for run in tables for group in _groups_of(run)), task)
 
-    def _apply_to_runs(self, runs: Iterable[Any], task: TaskContext) -> Iterator[Table]:
+    def runs(self, tables: Iterable[Any], partial_batch: list[Table], *, is_last: bool = True) -> Iterator[GroupRun]:
+        """Return the inputs of the calls.
+
+        Args:
+            partial_batch: The rows that wait for a batch to fill; see `rebatch`.
+            is_last: No rows follow these tables.
+        """
+        wholes = rebatch(
+            tables,
+            self.size,
+            drop_last=not is_last,
+            origin=last_file,
+            splits=False,
+            marker=BARRIER,
+            buffered=partial_batch,
+        )
+        return (_as_run(table, self.size or 0) for table in wholes)
+
+    def results(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
+        """Yield the output tables, and make the calls that have no outcome."""
+        return self._apply_to_runs(runs, task) if self._converts_runs else self._apply_with_help(runs, task)
+
+    def is_same_input(self, table: Table, other: Table) -> bool:
+        """Return whether calls have the same outcomes for two tables."""
+        return table.schema.equals(other.schema, check_metadata=True) and have_same_cells(table, other)
+
+    def _apply_to_runs(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
         """Yield the results for groups. A run is converted at once for as long as all results can be concatenated."""
         is_regular = None  # the first group decides
-        for run, outcomes in with_outcomes(self, map(_as_run, runs)):
+        for run, outcomes in runs:
             if run is BARRIER:
                 yield BARRIER
                 continue
@@ -336,9 +364,8 @@ class BatchStep(UdfStep):
 
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield the tables that the function returns."""
-        if self.size and sharer_of(self) is not None:
-            wholes = rebatch(tables, self.size, origin=last_file, splits=False, marker=BARRIER)
-            yield from self._apply_with_help((_as_run(table, self.size) for table in wholes), task)
+        if self.size and (sharer := sharer_of(self)) is not None:
+            yield from self.results(sharer.with_outcomes(self.runs(tables, sharer.partial_batch)), task)
             return
         inputs: deque[BatchInput] = deque()
 
@@ -366,10 +393,10 @@ class BatchStep(UdfStep):
             packs_tensors=vars(owner).get("_takes_packed_tensors", False),  # a user's subclass does not inherit it
         )
 
-    def _apply_with_help(self, runs: Iterable[GroupRun], task: TaskContext) -> Iterator[Table]:
+    def _apply_with_help(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
         """Like `apply`, for batches that are known in advance."""
         row = task.start
-        for run, outcomes in with_outcomes(self, runs):
+        for run, outcomes in runs:
             if run is BARRIER:
                 yield BARRIER
                 continue
@@ -450,8 +477,20 @@ class RowStep(UdfStep):
 
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield one table for each input table, or several if the output is large."""
+        return self.results(with_outcomes(self, self.runs(tables, [])), task)
+
+    def runs(self, tables: Iterable[Table], partial_batch: list[Table], *, is_last: bool = True) -> Iterator[GroupRun]:
+        """See `BatchStep`."""
+        return (_as_run(table, 1) for table in tables)
+
+    def is_same_input(self, table: Table, other: Table) -> bool:
+        """See `BatchStep`."""
+        return have_same_cells(table, other)
+
+    def results(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
+        """See `BatchStep`."""
         row = task.start
-        for run, outcomes in with_outcomes(self, (_as_run(table, 1) for table in tables)):
+        for run, outcomes in runs:
             if run is BARRIER:
                 yield BARRIER
                 continue
@@ -516,6 +555,9 @@ class RowStep(UdfStep):
             if remainder is not None:
                 remainder, later = itertools.tee(remainder)
                 details = itertools.chain(details, map(partial(_kept_cells, cells), later))
+            if run.count == 1:  # the task would convert these rows before the function could reuse their arrays
+                with suppress(Exception):
+                    values = copy.deepcopy(values)
             yield Outcome(values, details, error, remainder)
 
     def _outputs(self, calls: Iterator[tuple[Any, Callable[[], Any]]], task: TaskContext, first: int) -> Iterator[Any]:

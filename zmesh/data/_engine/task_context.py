@@ -38,6 +38,7 @@ class TaskContext:
         is_earlier_release: The driver has release 0.2.0, which does not send this field. Its other tasks may run on
             workers of that release, so the output must have the types that those workers produce.
         calls_max: The limit on concurrent calls of a function by the task and its helpers, or 0 for none.
+        recorded: A ref to the calls that the previous task has made for these rows, if any; see rehearsal.py.
     """
 
     number: int = 0
@@ -54,6 +55,7 @@ class TaskContext:
     share: int = 0
     is_earlier_release: bool = True
     calls_max: int = 0
+    recorded: Any = None
 
 
 class FileStart(NamedTuple):

@@ -252,6 +252,16 @@ def _is_mutable(value: Any) -> bool:
     return isinstance(value, list | dict)
 
 
+def have_same_cells(table: Table, other: Table) -> bool:
+    """Return whether a function would receive the same rows for two tables, whose types may differ."""
+    if table.column_names != other.column_names or optional_keys.padding(table) != optional_keys.padding(other):
+        return False
+    return all(
+        first.equals(second) or _are_equal([*column_to_cells(first)], [*column_to_cells(second)])  # NaN is unequal
+        for first, second in zip(table.columns, other.columns, strict=True)
+    )
+
+
 def _are_equal(values: list[Any], others: list[Any]) -> bool:
     """Compare nested values strictly. Unlike `==`, their pickles tell 1 from 1.0, and match arrays and NaN."""
     streams = io.BytesIO(), io.BytesIO()

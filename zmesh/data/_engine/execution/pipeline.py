@@ -10,7 +10,7 @@ from zmesh._api import internal
 from zmesh.data._engine.aliases import SkippedRecord
 from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.execution.missing_columns import ColumnTracker
-from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
+from zmesh.data._engine.execution.scheduler import Assignment, OutputSlot, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
@@ -84,6 +84,7 @@ class Pipeline:
         self._is_paused = False  # the consumer is not asking for blocks, so more hosts would not help
         self._has_row_limit = rows_max is not None  # a finished block may suffice, so yield it before submitting more
         self._calls: dict[Any, tuple[Any, Assignment]] = {}  # {ref of a TaskResult: (ref of its block, assignment)}
+        self._recorded: dict[OutputSlot, Any] = {}  # see `TaskContext.recorded`
         self._divisions: dict[tuple[int, str], bool] = {}  # see record_division
         self._stats = [OperatorStats(chain.name) for chain in chains]
         # The first tasks also read the source. Names such as "read" and "read_csv: columns" already say so.
@@ -203,6 +204,7 @@ class Pipeline:
                 first=assignment.first,
                 is_earlier_release=False,
                 calls_max=scheduler.stages[assignment.stage].calls_per_task,
+                recorded=self._recorded.pop(assignment.slot, None),
                 is_single_task=items[0].is_single_task,
                 has_batches=items[0].has_batches,
                 block_bytes=self._settings.block_bytes,
@@ -235,6 +237,8 @@ class Pipeline:
                 empty = concat_tables([])
                 result = TaskResult([Block(api.put(empty), 0, 0, empty.schema)], None, 0.0, [(None, entry)])
             del self._calls[ref]
+            if result.recorded is not None:
+                self._recorded[assignment.slot] = result.recorded
             self._finished_source_tasks += not assignment.stage
             self._workers[assignment.stage].done(ref, result)
             self._stats[assignment.stage].add(result)

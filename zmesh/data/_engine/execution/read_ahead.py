@@ -1,8 +1,8 @@
 """Lets a slow step read further inputs before it has processed the current one, so that helpers get enough calls.
 
-Its inputs may have one call each, such as small files or the batches of an earlier step. Reading ahead must not change
-the result, but the source of a chain decides from the output so far how much to feed it. A source that cannot decide
-without that output yields `BARRIER`. Steps pass it on, and the one that reads ahead first processes what it has.
+Its inputs may have one call each, such as the batches of an earlier step. Reading ahead must not change the result, but
+the source of a chain decides from the output so far how much to feed it. It therefore yields `BARRIER`. Steps pass it
+on, and the one that reads ahead first processes what it has. For the tables beyond a barrier, see rehearsal.py.
 """
 
 import threading
@@ -20,17 +20,22 @@ BARRIER: Any = pa.Table.from_batches([], pa.schema([]))  # built-in steps pass o
 _local = threading.local()
 
 
-def is_reading_ahead() -> bool:
+def _is_reading_ahead() -> bool:
     """Return whether a step that is asking for input has yet to process earlier input."""
     return getattr(_local, "is_ahead", False)
+
+
+def barriers() -> Iterator[Any]:
+    """Hold up the steps that are reading ahead, until they have processed all of their input."""
+    while _is_reading_ahead():
+        yield BARRIER
 
 
 def fenced(tables: Iterable[Any]) -> Iterator[Any]:
     """Yield the tables, but compute none of them for a step that is reading ahead."""
     for table in tables:
         yield table
-        while is_reading_ahead():
-            yield BARRIER
+        yield from barriers()
 
 
 class Window:
@@ -52,7 +57,7 @@ class Window:
         self.runs = [first]
         self._error: Exception | None = None
         self._diagnostics = DiagnosticsQueue()
-        calls, nbytes, was_ahead = first.count, size_of(first.table), is_reading_ahead()
+        calls, nbytes, was_ahead = first.count, size_of(first.table), _is_reading_ahead()
         _local.is_ahead = True
         try:
             while calls < calls_max and nbytes < bytes_max:

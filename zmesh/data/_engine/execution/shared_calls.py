@@ -19,7 +19,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from time import perf_counter
 from typing import Any, NamedTuple, cast
 
@@ -30,6 +30,7 @@ from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.execution.read_ahead import BARRIER, Window
+from zmesh.data._engine.execution.recorded_calls import RecordedCalls
 from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
 from zmesh.exceptions import ActorError, ConfigError, GetTimeoutError, SerializationError
 
@@ -43,6 +44,7 @@ OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever work
 OFFERS_MAX = 2  # for each CPU
 UNREAD_MAX = 1024  # further chunks that have finished, and wait for an earlier one
 WINDOW_CHUNKS = 32  # a step reads ahead until it has this many chunks for each CPU
+OUTCOME_BYTES = 500  # the memory of a recorded call, besides its values
 RECHECK_S = 0.25  # how soon a waiting task notices a chunk that is on offer again, because its helper has died
 # A waiting task lends its CPU only once its helpers are this late. Their calls may wait for tasks that need it.
 LEND_AFTER_S = 5.0
@@ -59,12 +61,26 @@ class Outcome(NamedTuple):
     remainder: Iterator[Any] | None = None  # of a generator whose values would not fit into memory
     is_abandoned: bool = False  # a helper cannot return that remainder, so the task must make the call again
 
+    @property
+    def nbytes(self) -> int:
+        """The approximate size of the values."""
+        return sum(map(_size_of_value, self.values))
+
     def replay(self) -> Iterator[Any]:
         """Yield the values, and then raise the error."""
         yield from self.values
         yield from self.remainder or ()
         if self.error is not None:
             raise internal.unpack_error(self.error) if type(self.error) is bytes else self.error
+
+
+def _portable(outcome: Outcome, step_name: str) -> Outcome:
+    """Return an outcome for another process."""
+    if outcome.remainder:
+        return Outcome([], is_abandoned=True)
+    if isinstance(outcome.error, BaseException):
+        return outcome._replace(error=internal.pack_error(outcome.error, step_name, os.getpid()))
+    return outcome
 
 
 def collect(values: list[Any], outputs: Iterator[Any], result: Any, task: TaskContext) -> Iterator[Any] | None:
@@ -125,17 +141,16 @@ class Chunk(NamedTuple):
                     memory.end_first_call()
                     draws = internal.Draws()  # those of the first call are judged by `loaded`
                     loaded = None if memory.loaded == unloaded else memory.loaded
-                outcomes.append(Outcome([], is_abandoned=True) if outcome.remainder and is_helper else outcome)
+                outcomes.append(_portable(outcome, step.name) if is_helper else outcome)
                 is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
                 if is_late or outcome.error is not None or outcome.remainder:
                     break
         seconds, failure = perf_counter() - began_s, None
-        if (error := outcomes[-1].error) is not None and is_helper:
-            outcomes[-1] = outcomes[-1]._replace(error=internal.pack_error(error, step.name, os.getpid()))
+        if outcome.error is not None and is_helper:
             failure = internal.node_info().id
             if len(outcomes) == 1:
-                report_caught(error)
-        nbytes = sum(_size_of_value(value) for outcome in outcomes for value in outcome.values)
+                report_caught(outcome.error)
+        nbytes = sum(outcome.nbytes for outcome in outcomes)
         has_changed_state = memory.state.has_changed() or draws.have_happened()
         if has_changed_state and is_helper:
             internal.forget_draws()
@@ -195,7 +210,14 @@ class _Offer:
 
 
 class Sharer:
-    """Measures the calls of one step in one task, and offers them to helpers while they are slow."""
+    """Measures the calls of one step in one task, and offers them to helpers while they are slow.
+
+    Attributes:
+        recorded: The calls that a rehearsal has made ahead of their turn.
+        partial_batch: The step's input rows that wait for a batch to fill.
+        calls_seen: The number of calls whose input the step has received.
+        wants_input: Helpers could take over calls for further input.
+    """
 
     def __init__(
         self,
@@ -206,7 +228,10 @@ class Sharer:
         memory: StepMemory,
     ) -> None:
         self._memory = memory
-        self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
+        self._steps, self._index, self._task, self._helpers = steps, index, replace(task, recorded=None), helpers
+        self.recorded, self.partial_batch = RecordedCalls(steps[index].is_same_input), list[Any]()
+        self.calls_seen, self.wants_input = 0, False
+        self._is_replaying = self._has_recorded_enough = False
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
         self._recent_s = self._recent_calls = 0.0
         self._offers_max = 0
@@ -217,10 +242,25 @@ class Sharer:
         self._due_s = 0.0
         self._progressed_s = 0.0  # when a chunk was last offered or finished
 
+    @property
+    def seconds_seen(self) -> float:
+        """The estimated time of `calls_seen` calls."""
+        return self.calls_seen * self._call_s
+
+    @property
+    def bytes_seen(self) -> float:
+        """The estimated memory for recording `calls_seen` calls."""
+        return self.calls_seen * (self._output_bytes + OUTCOME_BYTES)
+
+    @property
+    def window_calls(self) -> int:
+        """How many calls keep all workers busy for a while."""
+        return WINDOW_CHUNKS * self._workers() * self._chunk_calls()
+
     def outputs(self, tables: Iterable[Any]) -> Iterator[Any]:
         """Pass on the step's output. The time that later steps take does not count."""
         for table in tables:
-            self._sample_bytes += size_of(table)
+            self._sample_bytes += 0 if self._is_replaying else size_of(table)
             left_s = perf_counter()
             yield table
             self._skip(perf_counter() - left_s)
@@ -234,15 +274,68 @@ class Sharer:
         """Yield each run with the outcomes of its calls. For None, the caller makes that call before it goes on."""
         for first in runs:
             calls = _Calls([] if first is BARRIER else [first])
-            if not (calls.count and self._may_offer(calls) and self._may_read_ahead()):
-                yield first, self._each(calls)
+            recorded = self.recorded.take(first) if calls.count else []
+            self._is_replaying = bool(recorded)
+            if not calls.count or recorded or not self._check_demand(calls):
+                self.calls_seen += calls.count
+                others = self._each(_Calls(calls.slice(len(recorded), calls.count)) if recorded else calls)
+                yield first, itertools.chain((None if one.is_abandoned else one for one in recorded), others)
                 continue
-            calls_max = WINDOW_CHUNKS * self._workers() * self._chunk_calls()
-            window = Window(first, runs, calls_max, self._task.block_bytes, self._kept)
+            window = Window(first, runs, self.window_calls, self._task.block_bytes, self._kept)
             outcomes = self._each(_Calls(window.runs))
             for run in window:
+                self.calls_seen += run.count
                 yield run, itertools.islice(outcomes, run.count)
             next(outcomes, None)  # it ends the sample
+
+    def call_ahead(self, runs: list[GroupRun]) -> list[Outcome]:
+        """Record and return the outcomes of the step's next calls, until one fails or they fill the memory."""
+        calls, outcomes = _Calls(runs), list[Outcome]()
+        if not calls.count:
+            return outcomes
+        for run in runs:
+            outcomes += (recorded := self.recorded.take(run))
+            if len(recorded) < run.count:
+                break
+        if not (outcomes and self._is_fatal(outcomes[-1])):
+            outcomes += self._make_calls(_Calls(calls.slice(len(outcomes), calls.count)))
+        self.recorded.prepend(calls.slice(0, len(outcomes)), outcomes)
+        self._has_recorded_enough, self._paused_s = False, perf_counter()
+        self._check_demand(calls)
+        return outcomes
+
+    def _make_calls(self, calls: _Calls) -> Iterator[Outcome]:
+        """Once the memory is full, only the chunks on offer are finished, so that no call is made in vain."""
+        step, own, nbytes = self._steps[self._index], None, 0
+        for number, outcome in enumerate(self._each(calls)):
+            if outcome is not None:
+                own, size = None, outcome.nbytes
+            elif self._has_recorded_enough:
+                return
+            else:
+                own = own or (one for run in calls.slice(number, calls.count) for one in step.outcomes(run, self._task))
+                outcome = next(own)
+                self._sample_bytes += (size := outcome.nbytes)
+            yield outcome
+            if self._is_fatal(outcome):
+                return
+            nbytes += size + OUTCOME_BYTES
+            self._has_recorded_enough |= nbytes > self._task.max_bytes or outcome.remainder is not None
+
+    def _is_fatal(self, outcome: Outcome) -> bool:
+        return outcome.error is not None and not self._steps[self._index].skips
+
+    def portable_records(self) -> list[tuple[GroupRun, list[Outcome]]]:
+        """Return the entries of `recorded` in a form that another process can use."""
+        name = self._steps[self._index].name
+        return [
+            (GroupRun(blocks.compact(run.table), run.places), [_portable(outcome, name) for outcome in outcomes])
+            for run, outcomes in self.recorded.entries
+        ]
+
+    def _check_demand(self, calls: _Calls) -> bool:
+        self.wants_input = self._may_offer(calls) and self._may_read_ahead()
+        return self.wants_input
 
     def _may_read_ahead(self) -> bool:
         """Reading ahead changes the order of the calls of different steps, which matters if they share variables."""
@@ -319,7 +412,7 @@ class Sharer:
         return self._wants_help(calls) and self._helpers().capacity() != 0
 
     def _wants_help(self, calls: _Calls) -> bool:
-        return not self._is_off and self._is_slow(calls)
+        return not (self._is_off or self._has_recorded_enough) and self._is_slow(calls)
 
     def _is_slow(self, calls: _Calls) -> bool:
         if self._call_s < CALL_MIN_S or self._output_bytes > self._task.block_bytes:
@@ -396,7 +489,7 @@ class Sharer:
         """Offer the calls that a chunk has not made because it overran. None follow an error that ends the task."""
         assert done.outcomes is not None
         start, stop = done.start + len(done.outcomes), done.stop
-        if start < stop and (done.outcomes[-1].error is None or self._steps[self._index].skips):
+        if start < stop and not self._is_fatal(done.outcomes[-1]):
             position, done.stop = offers.index(done), start
             while start < stop:
                 position += 1
