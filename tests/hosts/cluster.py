@@ -1,10 +1,12 @@
 """Runs a zmesh node on each host of namespaces.py, and programs on any of them."""
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from tests.hosts.namespaces import Hosts
@@ -89,7 +91,17 @@ class Cluster:
         pid: int = self.status(host)["pid"]
         return pid
 
-    def program(self, host: int, code: str) -> "subprocess.Popen[str]":
+    @contextlib.contextmanager
+    def program(self, host: int, code: str) -> "Iterator[subprocess.Popen[str]]":
+        """Like `start_program`, and wait for it. After a failure it is killed, since waiting could hide the error."""
+        with self.start_program(host, code) as process:
+            try:
+                yield process
+            except BaseException:
+                process.kill()
+                raise
+
+    def start_program(self, host: int, code: str) -> "subprocess.Popen[str]":
         """Start a program on a host, where it connects to the local node."""
         return self.hosts.popen(
             host, [sys.executable, "-c", PREAMBLE + code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True

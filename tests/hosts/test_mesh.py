@@ -1,6 +1,5 @@
 """Real nodes on separate hosts: joining, work stealing, object transfer, and host and network failures."""
 
-import contextlib
 import json
 import os
 import pathlib
@@ -188,8 +187,7 @@ refs = [where.remote(0.1) for _ in range(150)]
 print('started', flush=True)
 print(json.dumps(zmesh.get(refs)))
 """
-    with three.program(1, code) as program, contextlib.ExitStack() as stack:
-        stack.callback(program.kill)  # after a failure, waiting for it could hide the error
+    with three.program(1, code) as program:
         assert program.stdout is not None
         program.stdout.readline()
         three.hosts.partition([2], [0, 1])

@@ -86,7 +86,7 @@ def test_actors_jobs_and_deployments_survive_the_replacement_of_every_host(how):
         rounds = job.folder / "rounds"
         rounds.touch()
         code = f"FOLDER, ADDRESS = {str(job.folder)!r}, '{cluster.hosts.address(0)}:27700'{CLIENT}"
-        client = cluster.program(2 * HOSTS, code)
+        client = cluster.start_program(2 * HOSTS, code)
         await_progress()
         for old, new in enumerate(range(HOSTS, 2 * HOSTS)):
             if how == "drain":
@@ -140,7 +140,7 @@ def test_one_instance_of_a_detached_actor_remains_after_a_partition():
         assert (add(2), instances()) == (3, original)
         isolate(0, [1, 2])
         until(lambda: len(instances()) == 2)
-        user = cluster.program(0, f"FOLDER = {cluster.hosts.config_home!r}{USER}")
+        user = cluster.start_program(0, f"FOLDER = {cluster.hosts.config_home!r}{USER}")
         assert user.stdout.readline() == "used\n"
         assert add(1) == 4  # last, because the newer instance may restart from the latest checkpoint
         heal()
