@@ -25,8 +25,7 @@ import pyarrow.parquet as pq  # noqa: E402
 import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
-from zmesh.data._engine import chain  # noqa: E402
-from zmesh.data._engine.execution import rehearsal, shared_calls  # noqa: E402
+from zmesh.data._engine.execution import recorded_calls, rehearsal, shared_calls  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 from zmesh.data._engine.formats import bundles  # noqa: E402
 
@@ -121,8 +120,9 @@ def always_helped(rng, moved):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shared_calls.internal, "keeping_cpu", contextlib.nullcontext)
         patch.setattr(shared_calls, "WINDOW_CHUNKS", rng.choice([2, 1000]))
-        patch.setattr(chain, "REHEARSAL_MARGIN", rng.choice([0.01, 1, 8]))
-        patch.setattr(rehearsal, "RECORDING_S", 0.0)
+        patch.setattr(rehearsal, "MARGIN", margin := rng.choice([0.01, 1, 8]))
+        patch.setattr(rehearsal, "BATCH_MARGIN", margin)
+        patch.setattr(rehearsal, "perf_counter", lambda: 0.0)
         patch.setattr(RunSettings, "may_use_idle_workers", True)
         patch.setattr(shared_calls.Sharer, "_is_slow", lambda *_: rng.random() < 0.9)
         patch.setattr(shared_calls, "SAMPLE_S", rng.choice([0.0, 1e-4, 1e-3]))
@@ -242,7 +242,7 @@ def test_the_next_task_uses_the_calls_beyond_a_block_or_else_repeats_them(monkey
     def grow(row):
         with open(log, "a") as file:
             file.write(f"{row['id']}\n")
-        return row | {"data": bytes(1000 * (row["id"] >= 50))}
+        return row | {"data": bytes(3000 * (row["id"] >= 50))}
 
     def blocks():
         log.write_text("")
@@ -253,14 +253,17 @@ def test_the_next_task_uses_the_calls_beyond_a_block_or_else_repeats_them(monkey
 
     log, files = tmp_path / "calls", small_files(tmp_path / "rows", range(0, 401, 10))
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
+    stored, api = [], SimpleNamespace(put=lambda value: stored.append(None) or zmesh.put(value), get=zmesh.get)
+    monkeypatch.setattr(recorded_calls, "api", api)
     if fault:
-        monkeypatch.setattr(rehearsal, "api", SimpleNamespace(**{"put": zmesh.put, "get": zmesh.get, fault: fail}))
+        setattr(api, fault, fail)
     expected = blocks()
     with always_helped(random.Random(0), []):
-        chain.REHEARSAL_MARGIN, shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 8, 1000, lambda *_: True
+        rehearsal.MARGIN, shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 8, 1000, lambda *_: True
         assert blocks() == expected
     assert len(expected) > 1
     assert (sorted(map(int, log.read_text().split())) == [*range(400)]) == (fault is None)
+    assert fault or len(stored) == 1
 
 
 @pytest.mark.usefixtures("two_cpus")
@@ -276,6 +279,55 @@ def test_a_rehearsal_reports_a_damaged_file_in_its_turn(tmp_path, on_error):
     with always_helped(random.Random(0), moved := []):
         shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
         assert outcome_of(dataset) == expected
+    assert moved
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.parametrize("order", ["draw draw slow", "draw slow draw", "slow draw draw"])
+def test_steps_that_share_a_generator_take_turns(tmp_path, order):
+    def draw(row):
+        return row | {f"draw {len(row)}": generator.random()}
+
+    generator, dataset = random.Random(0), small_files(tmp_path / "rows", range(41))
+    for name in order.split():
+        dataset = dataset.map(draw if name == "draw" else dict)
+    expected = outcome_of(dataset)
+    generator.seed(0)
+    with always_helped(random.Random(0), moved := []):
+        shared_calls.WINDOW_CHUNKS = 1000
+        shared_calls.Sharer._is_slow = lambda sharer, _: sharer._index == order.split().index("slow")
+        assert outcome_of(dataset) == expected
+    assert bool(moved) == (order != "draw slow draw")
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.parametrize("reason", ["no calls", "not worthwhile"])
+def test_futile_rehearsals_are_rare(monkeypatch, tmp_path, reason):
+    feeds, feed, clock = [], rehearsal.Rehearsal._feed, itertools.count(step=reason == "not worthwhile")
+    monkeypatch.setattr(rehearsal.Rehearsal, "_feed", lambda *args: feeds.append(None) or feed(*args))
+    dataset = small_files(tmp_path / "rows", range(0, 200, 2))
+    dataset = dataset.filter(lambda row: reason != "no calls" or row["id"] < 4).map(dict)
+    with always_helped(random.Random(0), []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda sharer, _: sharer._index == 1
+        rehearsal.perf_counter = clock.__next__
+        dataset.materialize()
+    assert 0 < len(feeds) < 20
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_a_source_may_reuse_its_array():
+    class Source(data.Datasource):
+        def get_read_tasks(self, parallelism):
+            return [data.ReadTask(read, None)]
+
+    def read():
+        buffer = np.zeros(1, int)
+        for buffer[0] in range(40):
+            yield pa.table({"id": buffer})
+
+    with always_helped(random.Random(0), moved := []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
+        assert [row["id"] for row in data.read_datasource(Source()).map(dict).take_all()] == [*range(40)]
     assert moved
 
 

@@ -25,7 +25,8 @@ from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.execution.read_ahead import barriers, fenced
-from zmesh.data._engine.execution.rehearsal import Rehearsal, load_unused, store_unused
+from zmesh.data._engine.execution.rehearsal import Rehearsal
+from zmesh.data._engine.execution.shared_calls import store_recorded
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.steps import (
@@ -45,7 +46,6 @@ from zmesh.data._engine.task_context import (
 )
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
-REHEARSAL_MARGIN = 8  # tables are rehearsed if they would fit into the block with this many times the usual output
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
 
 
@@ -69,7 +69,7 @@ class TaskResult:
     divisions: Sequence[tuple[int, str, bool]] = ()
     columns: ColumnReports = field(default_factory=dict)
     fallbacks: Sequence[tuple[str, str]] = ()
-    recorded: Any = None
+    recorded: dict[int, tuple[Any, int]] | None = None
 
 
 class _BufferedTable(NamedTuple):
@@ -133,7 +133,7 @@ class _ChainInput:
                 # A table that takes several slices has enough calls of its own.
                 table_rows_max = self._whole_batches(slice_rows * GROWTH) if self._may_slice else math.inf
                 fitting = self._free_bytes * fed_rows / (self.output_bytes + 1)
-                tables.rehearse(remaining, fed_rows, fitting / REHEARSAL_MARGIN, table_rows_max)
+                remaining = tables.rehearse(remaining, fitting, table_rows_max)
             if not self._may_slice:
                 fed_rows += len(remaining)
                 yield remaining
@@ -147,6 +147,8 @@ class _ChainInput:
                 yield remaining.slice(0, slice_rows)
                 fed_rows += min(slice_rows, len(remaining))
                 remaining = remaining.slice(slice_rows)
+            if not tables.has_partial_batch:  # otherwise the end of the piece would add a call
+                yield from barriers()  # the source may reuse this table's arrays for the next
 
     def gathered(self, tables: Iterable[Table | Frame]) -> Iterator[Any]:
         """Yield all rows as one table, or as block-sized tables if that would be too large. Update `output_bytes`."""
@@ -217,8 +219,6 @@ def run_chain(
     source = _ChainInput(tables, steps, task, rows_max)
     outputs: list[Block] = []
     last = None
-    if task.recorded is not None:
-        load_unused(steps, task.recorded)
     with collect_diagnostics() as diagnostics:
         try:
             for table in _apply_steps(source, steps, task, rows_max):
@@ -244,7 +244,7 @@ def run_chain(
         [*diagnostics.divisions],
         diagnostics.columns,
         [*diagnostics.fallbacks.items()],
-        None if source.rest is None else store_unused(steps),
+        None if source.rest is None else store_recorded(steps),
     )
 
 

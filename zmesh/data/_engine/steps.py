@@ -20,8 +20,9 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
 from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput, have_same_cells
+from zmesh.data._engine.execution.outcomes import Outcome, collect
 from zmesh.data._engine.execution.read_ahead import BARRIER
-from zmesh.data._engine.execution.shared_calls import Outcome, collect, sharer_of, with_outcomes
+from zmesh.data._engine.execution.shared_calls import sharer_of, with_outcomes
 from zmesh.data._engine.lazy_modules import asyncio
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.schemas import rebatch
@@ -271,22 +272,9 @@ class BatchStep(UdfStep):
             return self.results(with_outcomes(self, self.runs(tables, [])), task)
         return self.apply((group for run in tables for group in _groups_of(run)), task)
 
-    def runs(self, tables: Iterable[Any], partial_batch: list[Table], *, is_last: bool = True) -> Iterator[GroupRun]:
-        """Return the inputs of the calls.
-
-        Args:
-            partial_batch: The rows that wait for a batch to fill; see `rebatch`.
-            is_last: No rows follow these tables.
-        """
-        wholes = rebatch(
-            tables,
-            self.size,
-            drop_last=not is_last,
-            origin=last_file,
-            splits=False,
-            marker=BARRIER,
-            buffered=partial_batch,
-        )
+    def runs(self, tables: Iterable[Any], partial_batch: list[Table]) -> Iterator[GroupRun]:
+        """Return the inputs of the calls. `partial_batch` holds the rows that wait for a batch to fill."""
+        wholes = rebatch(tables, self.size, origin=last_file, splits=False, marker=BARRIER, buffered=partial_batch)
         return (_as_run(table, self.size or 0) for table in wholes)
 
     def results(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
@@ -479,7 +467,7 @@ class RowStep(UdfStep):
         """Yield one table for each input table, or several if the output is large."""
         return self.results(with_outcomes(self, self.runs(tables, [])), task)
 
-    def runs(self, tables: Iterable[Table], partial_batch: list[Table], *, is_last: bool = True) -> Iterator[GroupRun]:
+    def runs(self, tables: Iterable[Table], partial_batch: list[Table]) -> Iterator[GroupRun]:
         """See `BatchStep`."""
         return (_as_run(table, 1) for table in tables)
 

@@ -38,7 +38,7 @@ class TaskContext:
         is_earlier_release: The driver has release 0.2.0, which does not send this field. Its other tasks may run on
             workers of that release, so the output must have the types that those workers produce.
         calls_max: The limit on concurrent calls of a function by the task and its helpers, or 0 for none.
-        recorded: A ref to the calls that the previous task has made for these rows, if any; see rehearsal.py.
+        recorded: The calls that earlier tasks have made for these rows, by step; see `RecordedCalls.load`.
     """
 
     number: int = 0
@@ -55,7 +55,7 @@ class TaskContext:
     share: int = 0
     is_earlier_release: bool = True
     calls_max: int = 0
-    recorded: Any = None
+    recorded: dict[int, tuple[Any, int]] | None = None
 
 
 class FileStart(NamedTuple):
@@ -114,15 +114,16 @@ class DiagnosticsQueue:
 
     @contextmanager
     def postponing(self) -> Iterator[None]:
-        """Queue what this block records."""
-        notes = self._notes
+        """Queue what this block records, even within another `collect_diagnostics`."""
+        notes, inner = self._notes, _local.notes
+        _local.notes = notes
         current = notes.file, notes.skipped
         notes.file, notes.skipped = self._queue[-1][0] if self._queue else notes.file, []
         try:
             yield
         finally:
             self._queue.append((notes.file, notes.skipped))
-            notes.file, notes.skipped = current
+            (notes.file, notes.skipped), _local.notes = current, inner
 
     def release(self) -> None:
         """Record the first entry of the queue, if it has one."""

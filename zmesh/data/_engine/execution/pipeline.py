@@ -237,7 +237,7 @@ class Pipeline:
                 empty = concat_tables([])
                 result = TaskResult([Block(api.put(empty), 0, 0, empty.schema)], None, 0.0, [(None, entry)])
             del self._calls[ref]
-            if result.recorded is not None:
+            if result.recorded:
                 self._recorded[assignment.slot] = result.recorded
             self._finished_source_tasks += not assignment.stage
             self._workers[assignment.stage].done(ref, result)

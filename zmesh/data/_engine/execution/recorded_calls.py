@@ -1,45 +1,73 @@
 """Keeps the outcomes of calls that were made ahead of their turn, until the step asks for the same inputs."""
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
-from zmesh.data._engine.aliases import Table
+from zmesh._api import functions as api
+from zmesh.data._engine import blocks
 from zmesh.data._engine.computation.group_runs import GroupRun
+from zmesh.data._engine.execution.outcomes import ABANDONED, Outcome
+from zmesh.exceptions import MeshError
 
 
 class RecordedCalls:
     """A step's next calls, in order.
 
-    Args:
-        is_same_input: Returns whether the step's function would receive the same values for two tables.
-
     Attributes:
         entries: The inputs of consecutive calls, each with their outcomes.
     """
 
-    def __init__(self, is_same_input: Callable[[Table, Table], bool]) -> None:
-        self._is_same_input = is_same_input
-        self.entries = deque[tuple[GroupRun, Sequence[Any]]]()
+    def __init__(self, step: Any) -> None:
+        self._step = step
+        self.entries = deque[tuple[GroupRun, Sequence[Outcome]]]()
+        self._ref: Any = None  # of an earlier task's entries, which end with these
 
-    def prepend(self, runs: Iterable[GroupRun], outcomes: Sequence[Any]) -> None:
-        """Record the calls that come next, given one outcome for each call of the runs."""
-        entries, start = [], 0
-        for run in runs:
-            entries.append((run, outcomes[start : start + run.count]))
-            start += run.count
-        self.entries.extendleft(entry for entry in reversed(entries) if entry[1])
+    def append(self, run: GroupRun, outcomes: Sequence[Outcome]) -> None:
+        """Record the first calls of a run."""
+        if outcomes:
+            self.entries.append((run.slice(0, len(outcomes)), outcomes))
 
-    def take(self, run: GroupRun) -> list[Any]:
-        """Remove and return the outcomes of a run's first calls. If an input differs, the later ones are discarded."""
-        taken: list[Any] = []
+    def take(self, run: GroupRun) -> list[Outcome]:
+        """Remove and return the outcomes of a run's first calls. Those for other inputs are abandoned."""
+        taken: list[Outcome] = []
         while self.entries and len(taken) < run.count:
-            recorded, outcomes = self.entries.popleft()
-            count = min(recorded.count, run.count - len(taken))
-            expected, actual = recorded.slice(0, count), run.slice(len(taken), len(taken) + count)
-            if expected.places != actual.places or not self._is_same_input(expected.table, actual.table):
-                self.entries.clear()
-                break
-            taken += outcomes[:count]
-            self.prepend([recorded.slice(count, recorded.count)], outcomes[count:])
+            recorded, outcomes = self._pop(run.count - len(taken))
+            actual = run.slice(len(taken), len(taken) + len(outcomes))
+            is_same = recorded.places == actual.places and self._step.is_same_input(recorded.table, actual.table)
+            taken += outcomes if is_same else [ABANDONED] * len(outcomes)
         return taken
+
+    def _pop(self, count: int) -> tuple[GroupRun, Sequence[Outcome]]:
+        """Remove and return up to this many calls of the first entry."""
+        run, outcomes = self.entries.popleft()
+        if count < run.count:
+            self.entries.appendleft((run.slice(count, run.count), outcomes[count:]))
+        return run.slice(0, count), outcomes[:count]
+
+    def _count(self) -> int:
+        return sum(run.count for run, _ in self.entries)
+
+    def store(self) -> tuple[Any, int] | None:
+        """Return the arguments of `load` for the next task. None means that it must make all calls itself."""
+        if not self.entries:
+            return None
+        if self._ref is None:
+            entries = [
+                (GroupRun(blocks.compact(run.table), run.places), [one.portable(self._step.name) for one in outcomes])
+                for run, outcomes in self.entries
+            ]
+            try:
+                self._ref = api.put(entries)
+            except MeshError:  # the function returns something that can be converted, but not pickled
+                return None
+        return self._ref, self._count()
+
+    def load(self, ref: Any, count: int) -> None:
+        """Begin with the last `count` calls of stored entries."""
+        with suppress(MeshError):  # their host has died
+            self.entries, self._ref = deque(api.get(ref)), ref
+            used = self._count() - count
+            while used:
+                used -= len(self._pop(used)[1])

@@ -5,30 +5,104 @@ ends. With one call for each table, as with small files, only one CPU would work
 tables through the steps on the side, and records the outcome of each call. The chain then runs as usual, and uses a
 recorded outcome where its input is the same. Its output thus cannot depend on the rehearsal.
 
-If the block ends among those tables after all, the task that resumes the piece gets the unused outcomes. It discards
-those of batches that now begin at other rows.
+If the block ends among those tables after all, the task that resumes the piece gets the unused outcomes.
 """
 
 import itertools
+import math
+import pickle
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from time import perf_counter
 from typing import Any
 
 import pyarrow as pa
 
-from zmesh._api import functions as api
 from zmesh.data._engine import kernels
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.execution import missing_columns
-from zmesh.data._engine.execution.shared_calls import Outcome, Sharer, sharer_of
+from zmesh.data._engine.execution.outcomes import Outcome
+from zmesh.data._engine.execution.read_ahead import Window
+from zmesh.data._engine.execution.recorded_calls import RecordedCalls
+from zmesh.data._engine.execution.shared_calls import Sharer, sharers_of
 from zmesh.data._engine.pieces import LazyTable
 from zmesh.data._engine.queries import computed
-from zmesh.data._engine.task_context import DiagnosticsQueue, TaskContext, collect_diagnostics
-from zmesh.exceptions import MeshError
+from zmesh.data._engine.task_context import DiagnosticsQueue, TaskContext, collect_diagnostics, record_warning
 
-RECORDING_S = 50e-6  # roughly what it costs to record a call of an earlier step, and to use its outcome twice
+# Tables are rehearsed if they would fit into the block with this many times the usual output. The margin is wider if
+# the end of a block can cut a batch, because all later batches would then have been computed in vain.
+MARGIN, BATCH_MARGIN = 2, 8
+FUTILE_SHARE = 0.1  # of the time, for rehearsals in which the slow calls take less than the steps before them
+OUTCOME_BYTES = 500  # the memory of a recorded call, besides its values
+
+
+class _EndError(Exception):
+    """Ends the input of a rehearsed step. Unlike the end of the piece, it leaves a partial batch waiting."""
+
+
+class _Recorder:
+    """Makes and records the calls of one step during one rehearsal.
+
+    Attributes:
+        calls: The number of calls whose input the step has received.
+        error: An error of the sharer. The chain would not get it again, unlike one of a step.
+    """
+
+    def __init__(self, step: Any, sharer: Sharer, task: TaskContext) -> None:
+        self.sharer, self._step, self._task = sharer, step, task
+        self._earlier, sharer.recorded = sharer.recorded, RecordedCalls(step)
+        self.calls = self._nbytes = 0
+        self.error: Exception | None = None
+
+    def runs_with_outcomes(self, tables: Iterable[Any]) -> Iterator[tuple[GroupRun, Iterator[Outcome]]]:
+        """Make the calls for the tables. A fast step takes one at a time, so it alternates with others as usual."""
+        inputs = (table if isinstance(table, GroupRun) else kernels.as_table(table) for table in tables)
+        runs = map(self._counted, self._step.runs(inputs, [*self.sharer.partial_batch]))
+        for first in runs:
+            window = Window(
+                first, runs, math.inf if self.sharer.wants_input else 0, self._task.block_bytes, lambda x: x
+            )
+            outcomes = iter(self._outcomes(window.runs))
+            recorded = [[*itertools.islice(outcomes, run.count)] for run in window.runs]
+            for run, own in zip(window.runs, recorded, strict=True):
+                self.sharer.recorded.append(run, own)
+            for run, own in zip(window, recorded, strict=True):
+                if len(own) < run.count or not all(map(self._can_replay, own)):
+                    raise _EndError
+                yield run, iter(own)
+            if self._is_full():
+                raise _EndError
+
+    def _counted(self, run: GroupRun) -> GroupRun:
+        self.calls += run.count
+        return run
+
+    def _outcomes(self, runs: list[GroupRun]) -> list[Outcome]:
+        outcomes = [outcome for run in runs for outcome in self._earlier.take(run)]
+        self._nbytes += sum(outcome.nbytes + OUTCOME_BYTES for outcome in outcomes)
+        if not all(map(self._can_replay, outcomes)):
+            return outcomes
+        try:
+            for outcome in self.sharer.call_ahead(runs, len(outcomes), self._is_full):
+                outcomes.append(outcome)
+                self._nbytes += self._task.max_bytes if outcome.remainder else outcome.nbytes + OUTCOME_BYTES
+        except Exception as error:
+            self.error = error
+        return outcomes
+
+    def _can_replay(self, outcome: Outcome) -> bool:
+        """Return whether the chain can still use an outcome after this has."""
+        return not (outcome.remainder or outcome.is_abandoned) and (self._step.skips or outcome.error is None)
+
+    def _is_full(self) -> bool:
+        return self._nbytes >= self._task.max_bytes
+
+    def end(self) -> None:
+        """Keep the earlier records that were not reached. A step with too little input must ask again."""
+        self.sharer.recorded.entries += self._earlier.entries
+        self.sharer.wants_input &= self.calls > 1
 
 
 class Rehearsal:
@@ -39,11 +113,10 @@ class Rehearsal:
     """
 
     def __init__(self, tables: Iterable[Any], steps: Sequence[Any], task: TaskContext) -> None:
-        self._tables, self._steps, self._task = iter(tables), steps, task
-        self._sharers = _sharers_of(steps)
+        self._tables, self._steps, self._task, self._sharers = iter(tables), steps, task, sharers_of(steps)
         self._peeked = deque[Any]()  # the last may be None for the end, or the exception that reading has raised
         self._diagnostics = DiagnosticsQueue()
-        self._rehearsed_rows = 0  # all calls for this many rows have been made
+        self._reading_s = self._paused_until_s = 0.0
 
     def __iter__(self) -> Iterator[Any]:
         while True:
@@ -55,113 +128,84 @@ class Rehearsal:
                 return
             yield table
 
-    def rehearse(self, table: Any, fed_rows: int, rows_max: float, table_rows_max: float) -> None:
-        """Rehearse the current table and the next ones, if a step is slow and has no recorded calls left.
+    @property
+    def has_partial_batch(self) -> bool:
+        """Whether a step has rows that wait for a batch to fill."""
+        return any(sharer.partial_batch for sharer in self._sharers.values())
+
+    def rehearse(self, table: Any, fitting_rows: float, table_rows_max: float) -> Any:
+        """Rehearse the current table and the next ones if a slow step has no recorded calls left. Return the table.
 
         Args:
-            fed_rows: The rows before the table. No step has pending calls for them.
-            rows_max, table_rows_max: Limits on the rows of all rehearsed tables, and of each.
+            fitting_rows: How many further rows would fill the block, judging by the output so far.
+            table_rows_max: A larger table is not rehearsed.
         """
         slow = [number for number, sharer in self._sharers.items() if sharer.wants_input]
-        if not slow or fed_rows < self._rehearsed_rows or self._sharers[slow[-1]].recorded.entries:
-            return
-        sharers = [sharer for number, sharer in self._sharers.items() if number <= slow[-1]]
-        fast_calls = sum(sharer.calls_seen for sharer in sharers if not sharer.wants_input)
-        if sum(sharer.seconds_seen for sharer in sharers if sharer.wants_input) < RECORDING_S * fast_calls:
-            return
-        # The input so far, times these factors, gives enough calls or fills the memory for their outcomes.
-        enough = max(self._sharers[number].window_calls / self._sharers[number].calls_seen for number in slow)
-        fitting = self._task.block_bytes / max(1.0, *(sharer.bytes_seen for sharer in sharers))
-        tables, is_last = self._next_tables(table, min(rows_max, fed_rows * fitting), table_rows_max, fed_rows * enough)
-        if len(tables) > 1 and self._run(tables, self._steps[: slow[-1] + 1], is_last=is_last):
-            self._rehearsed_rows = fed_rows + sum(map(len, tables))
+        if not slow or self._sharers[slow[-1]].recorded.entries or perf_counter() < self._paused_until_s:
+            return table
+        steps = self._steps[: slow[-1] + 1]
+        may_cut = not self._task.is_single_task and any((getattr(step, "size", 0) or 0) > 1 for step in steps)
+        rows_max = fitting_rows / (BATCH_MARGIN if may_cut else MARGIN)
+        if len(table) > min(table_rows_max, rows_max):
+            return table
+        table = self._kept(table)
+        recorders = {
+            number: _Recorder(steps[number], sharer, self._task) for number, sharer in sharers_of(steps).items()
+        }
+        stream = self._feed(table, recorders[slow[0]], rows_max, table_rows_max)
+        for number, step in enumerate(steps):
+            stream = missing_columns.fill(stream, step, number) if step.fills else stream
+            if number not in recorders:
+                stream = computed(step.run(stream, self._task))
+                continue
+            stream = recorders[number].runs_with_outcomes(stream)
+            stream = stream if number == slow[-1] else step.results(stream, self._task)
+        with collect_diagnostics() as diagnostics, suppress(Exception):  # the chain reports all that in its turn
+            deque(stream, 0)
+        for warning in diagnostics.warnings:
+            record_warning(*warning)
+        for recorder in recorders.values():
+            recorder.end()
+            if recorder.error is not None:
+                raise recorder.error
+        return table
 
-    def _next_tables(
-        self, first: Any, rows_max: float, table_rows_max: float, rows_wanted: float
-    ) -> tuple[list[Any], bool]:
-        """Return the tables to rehearse, and whether the piece ends with them."""
-        tables, rows, nbytes = list[Any](), 0, 0
+    def _feed(self, first: Any, slow: _Recorder, rows_max: float, table_rows_max: float) -> Iterator[Any]:
+        """Yield tables until the first slow step has enough calls, or finding them takes longer than making them."""
+        calls_max, rows, nbytes = slow.sharer.window_calls, 0, 0
+        began_s = perf_counter() - self._reading_s
         for table in itertools.chain([first], self._upcoming()):
-            if table is None or isinstance(table, Exception | LazyTable):
+            if table is None:
+                return
+            if isinstance(table, Exception | LazyTable) or len(table) > min(table_rows_max, rows_max - rows):
                 break
-            rows += len(table)
-            if len(table) > table_rows_max or rows > rows_max:
+            yield table
+            rows, nbytes = rows + len(table), nbytes + _size_of_input(table)
+            if (seconds := perf_counter() - self._reading_s - began_s) > (slow.calls + 1) * slow.sharer.call_s:
+                self._paused_until_s = perf_counter() + seconds / FUTILE_SHARE
                 break
-            tables.append(table)
-            nbytes += _size_of_input(table)
-            if rows >= rows_wanted or nbytes >= self._task.block_bytes:
+            if slow.calls >= calls_max or nbytes >= self._task.block_bytes:
                 break
-        return tables, table is None
+        raise _EndError
 
     def _upcoming(self) -> Iterator[Any]:
         for index in itertools.count():
             if index == len(self._peeked):
+                began_s = perf_counter()
                 with self._diagnostics.postponing():
                     try:
-                        self._peeked.append(next(self._tables, None))
+                        self._peeked.append(self._kept(next(self._tables, None)))
                     except Exception as error:
                         self._peeked.append(error)
+                self._reading_s += perf_counter() - began_s
             yield self._peeked[index]
 
-    def _run(self, tables: list[Any], steps: Sequence[Any], *, is_last: bool) -> bool:
-        """Pass the tables through one step after another, and return whether all calls were made."""
-        is_complete = True
-        for number, step in enumerate(steps):
-            stream = missing_columns.fill(computed(tables), step, number) if step.fills else tables
-            if (sharer := self._sharers.get(number)) is None:
-                tables, has_ended = _until_error(computed(step.run(stream, self._task)))
-                is_complete &= has_ended
-                continue
-            inputs = (table if isinstance(table, GroupRun) else kernels.as_table(table) for table in stream)
-            runs, has_ended = _until_error(step.runs(inputs, [*sharer.partial_batch], is_last=is_last and is_complete))
-            finished = _finished(runs, sharer.call_ahead(runs), skips=step.skips)
-            is_complete &= has_ended and len(finished) == len(runs)
-            if step is not steps[-1]:
-                tables, has_ended = _until_error(step.results(finished, self._task))
-                is_complete &= has_ended
-        return is_complete
+    def _kept(self, table: Any) -> Any:
+        """Copy a source's table, since it may reuse its arrays. Unlike other copies, a pickle has the same size."""
+        is_compact = isinstance(table, pa.Table) and table.get_total_buffer_size() <= 2 * size_of(table) + 4096
+        return pickle.loads(pickle.dumps(table, protocol=4)) if is_compact and self._task.reads else table
 
 
 def _size_of_input(table: Any) -> int:
     table = table.table if isinstance(table, GroupRun) else table
     return size_of(table) if isinstance(table, pa.Table) else int(table.estimated_size())
-
-
-def _until_error(items: Iterable[Any]) -> tuple[list[Any], bool]:
-    """Return the items before any error, and whether there was none. The chain reports it when it gets there."""
-    computed_items: list[Any] = []
-    with collect_diagnostics(), suppress(Exception):
-        computed_items.extend(items)
-        return computed_items, True
-    return computed_items, False
-
-
-def _finished(
-    runs: list[GroupRun], outcomes: list[Outcome], *, skips: bool
-) -> list[tuple[GroupRun, Iterator[Outcome]]]:
-    """Return the first runs with their outcomes, as far as all of these can be replayed twice."""
-    usable = itertools.takewhile(
-        lambda outcome: not (outcome.remainder or outcome.is_abandoned) and (skips or outcome.error is None), outcomes
-    )
-    pairs = ((run, [*itertools.islice(usable, run.count)]) for run in runs)
-    return [(run, iter(own)) for run, own in itertools.takewhile(lambda pair: len(pair[1]) == pair[0].count, pairs)]
-
-
-def _sharers_of(steps: Sequence[Any]) -> dict[int, Sharer]:
-    return {number: sharer for number, step in enumerate(steps) if (sharer := sharer_of(step))}
-
-
-def store_unused(steps: Sequence[Any]) -> Any:
-    """Return a ref to the recorded calls that the steps have not used, or None if there are none."""
-    unused = {number: sharer.portable_records() for number, sharer in _sharers_of(steps).items()}
-    with suppress(MeshError):  # the next task then repeats the calls
-        return api.put(unused) if any(unused.values()) else None
-    return None
-
-
-def load_unused(steps: Sequence[Any], ref: Any) -> None:
-    """Give the steps the calls that `store_unused` has stored in the previous task."""
-    with suppress(MeshError):  # such as after the loss of its host
-        unused = api.get(ref)
-        for number, sharer in _sharers_of(steps).items():
-            sharer.recorded.entries.extend(unused.get(number, ()))

@@ -12,9 +12,6 @@ first undoes the change. Continuing the stream of a global generator that was se
 import bisect
 import functools
 import itertools
-import os
-import pickle
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -29,6 +26,7 @@ from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
+from zmesh.data._engine.execution.outcomes import Outcome
 from zmesh.data._engine.execution.read_ahead import BARRIER, Window
 from zmesh.data._engine.execution.recorded_calls import RecordedCalls
 from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
@@ -44,53 +42,11 @@ OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever work
 OFFERS_MAX = 2  # for each CPU
 UNREAD_MAX = 1024  # further chunks that have finished, and wait for an earlier one
 WINDOW_CHUNKS = 32  # a step reads ahead until it has this many chunks for each CPU
-OUTCOME_BYTES = 500  # the memory of a recorded call, besides its values
 RECHECK_S = 0.25  # how soon a waiting task notices a chunk that is on offer again, because its helper has died
 # A waiting task lends its CPU only once its helpers are this late. Their calls may wait for tasks that need it.
 LEND_AFTER_S = 5.0
 
 _local = threading.local()
-
-
-class Outcome(NamedTuple):
-    """What one call has produced, up to its error if it raised one. `details` depend on the step."""
-
-    values: list[Any]
-    details: Any = None
-    error: Any = None
-    remainder: Iterator[Any] | None = None  # of a generator whose values would not fit into memory
-    is_abandoned: bool = False  # a helper cannot return that remainder, so the task must make the call again
-
-    @property
-    def nbytes(self) -> int:
-        """The approximate size of the values."""
-        return sum(map(_size_of_value, self.values))
-
-    def replay(self) -> Iterator[Any]:
-        """Yield the values, and then raise the error."""
-        yield from self.values
-        yield from self.remainder or ()
-        if self.error is not None:
-            raise internal.unpack_error(self.error) if type(self.error) is bytes else self.error
-
-
-def _portable(outcome: Outcome, step_name: str) -> Outcome:
-    """Return an outcome for another process."""
-    if outcome.remainder:
-        return Outcome([], is_abandoned=True)
-    if isinstance(outcome.error, BaseException):
-        return outcome._replace(error=internal.pack_error(outcome.error, step_name, os.getpid()))
-    return outcome
-
-
-def collect(values: list[Any], outputs: Iterator[Any], result: Any, task: TaskContext) -> Iterator[Any] | None:
-    """Add a call's outputs to `values`. If its result is a generator of more than a block, return the remainder."""
-    nbytes = 0
-    for value in outputs:
-        values.append(value)
-        if isinstance(result, Iterator) and (nbytes := nbytes + _size_of_value(value)) > task.max_bytes:
-            return outputs
-    return None
 
 
 class StepMemory:
@@ -141,7 +97,7 @@ class Chunk(NamedTuple):
                     memory.end_first_call()
                     draws = internal.Draws()  # those of the first call are judged by `loaded`
                     loaded = None if memory.loaded == unloaded else memory.loaded
-                outcomes.append(_portable(outcome, step.name) if is_helper else outcome)
+                outcomes.append(outcome.portable(step.name) if is_helper else outcome)
                 is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
                 if is_late or outcome.error is not None or outcome.remainder:
                     break
@@ -167,18 +123,6 @@ class Report(NamedTuple):
     failure: str | None  # the node, if the last call has failed in a helper
     has_changed_state: bool
     loaded: dict[str, bytes] | None  # `StepMemory.loaded`, if the worker's first call was here and has changed it
-
-
-def _size_of_value(value: Any) -> int:
-    if isinstance(value, dict | list | tuple):
-        return 8 + sum(map(_size_of_value, value.values() if isinstance(value, dict) else value[:1000]))
-    nbytes = getattr(value, "nbytes", None)
-    if type(nbytes) is int:
-        return nbytes
-    if type(value).__module__ != "builtins":  # such as an image
-        with suppress(Exception):
-            return len(pickle.dumps(value))
-    return sys.getsizeof(value)
 
 
 class _Calls:
@@ -215,7 +159,6 @@ class Sharer:
     Attributes:
         recorded: The calls that a rehearsal has made ahead of their turn.
         partial_batch: The step's input rows that wait for a batch to fill.
-        calls_seen: The number of calls whose input the step has received.
         wants_input: Helpers could take over calls for further input.
     """
 
@@ -229,9 +172,10 @@ class Sharer:
     ) -> None:
         self._memory = memory
         self._steps, self._index, self._task, self._helpers = steps, index, replace(task, recorded=None), helpers
-        self.recorded, self.partial_batch = RecordedCalls(steps[index].is_same_input), list[Any]()
-        self.calls_seen, self.wants_input = 0, False
-        self._is_replaying = self._has_recorded_enough = False
+        self.recorded, self.partial_batch = RecordedCalls(steps[index]), list[Any]()
+        if stored := (task.recorded or {}).get(index):
+            self.recorded.load(*stored)
+        self.wants_input = self._is_replaying = self._is_finishing = False
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
         self._recent_s = self._recent_calls = 0.0
         self._offers_max = 0
@@ -243,14 +187,9 @@ class Sharer:
         self._progressed_s = 0.0  # when a chunk was last offered or finished
 
     @property
-    def seconds_seen(self) -> float:
-        """The estimated time of `calls_seen` calls."""
-        return self.calls_seen * self._call_s
-
-    @property
-    def bytes_seen(self) -> float:
-        """The estimated memory for recording `calls_seen` calls."""
-        return self.calls_seen * (self._output_bytes + OUTCOME_BYTES)
+    def call_s(self) -> float:
+        """The latest estimate of a call's duration."""
+        return self._call_s
 
     @property
     def window_calls(self) -> int:
@@ -277,61 +216,42 @@ class Sharer:
             recorded = self.recorded.take(first) if calls.count else []
             self._is_replaying = bool(recorded)
             if not calls.count or recorded or not self._check_demand(calls):
-                self.calls_seen += calls.count
                 others = self._each(_Calls(calls.slice(len(recorded), calls.count)) if recorded else calls)
                 yield first, itertools.chain((None if one.is_abandoned else one for one in recorded), others)
                 continue
             window = Window(first, runs, self.window_calls, self._task.block_bytes, self._kept)
             outcomes = self._each(_Calls(window.runs))
             for run in window:
-                self.calls_seen += run.count
                 yield run, itertools.islice(outcomes, run.count)
             next(outcomes, None)  # it ends the sample
 
-    def call_ahead(self, runs: list[GroupRun]) -> list[Outcome]:
-        """Record and return the outcomes of the step's next calls, until one fails or they fill the memory."""
-        calls, outcomes = _Calls(runs), list[Outcome]()
-        if not calls.count:
-            return outcomes
-        for run in runs:
-            outcomes += (recorded := self.recorded.take(run))
-            if len(recorded) < run.count:
-                break
-        if not (outcomes and self._is_fatal(outcomes[-1])):
-            outcomes += self._make_calls(_Calls(calls.slice(len(outcomes), calls.count)))
-        self.recorded.prepend(calls.slice(0, len(outcomes)), outcomes)
-        self._has_recorded_enough, self._paused_s = False, perf_counter()
-        self._check_demand(calls)
-        return outcomes
+    def call_ahead(self, runs: list[GroupRun], first: int, is_full: Callable[[], bool]) -> Iterator[Outcome]:
+        """Yield the outcomes of the calls from number `first` on, up to an error that ends the task.
 
-    def _make_calls(self, calls: _Calls) -> Iterator[Outcome]:
-        """Once the memory is full, only the chunks on offer are finished, so that no call is made in vain."""
-        step, own, nbytes = self._steps[self._index], None, 0
+        Args:
+            is_full: Returns whether to stop. The chunks on offer are still finished, so that no call is made in vain.
+        """
+        all_calls, step, own = _Calls(runs), self._steps[self._index], None
+        calls = _Calls(all_calls.slice(first, all_calls.count))
         for number, outcome in enumerate(self._each(calls)):
             if outcome is not None:
-                own, size = None, outcome.nbytes
-            elif self._has_recorded_enough:
-                return
+                own = None
+            elif is_full():
+                break
             else:
                 own = own or (one for run in calls.slice(number, calls.count) for one in step.outcomes(run, self._task))
                 outcome = next(own)
-                self._sample_bytes += (size := outcome.nbytes)
+                self._sample_bytes += outcome.nbytes
             yield outcome
             if self._is_fatal(outcome):
-                return
-            nbytes += size + OUTCOME_BYTES
-            self._has_recorded_enough |= nbytes > self._task.max_bytes or outcome.remainder is not None
+                break
+            self._is_finishing = is_full()
+        self._is_finishing, self._paused_s = False, perf_counter()
+        if self.wants_input and calls.count:
+            self._check_demand(calls)
 
     def _is_fatal(self, outcome: Outcome) -> bool:
         return outcome.error is not None and not self._steps[self._index].skips
-
-    def portable_records(self) -> list[tuple[GroupRun, list[Outcome]]]:
-        """Return the entries of `recorded` in a form that another process can use."""
-        name = self._steps[self._index].name
-        return [
-            (GroupRun(blocks.compact(run.table), run.places), [_portable(outcome, name) for outcome in outcomes])
-            for run, outcomes in self.recorded.entries
-        ]
 
     def _check_demand(self, calls: _Calls) -> bool:
         self.wants_input = self._may_offer(calls) and self._may_read_ahead()
@@ -340,7 +260,18 @@ class Sharer:
     def _may_read_ahead(self) -> bool:
         """Reading ahead changes the order of the calls of different steps, which matters if they share variables."""
         self._is_off = self._memory.state.has_changed(quickly=True)
-        return not (self._is_off or self._needs_trial)
+        if self._is_off or self._needs_trial:
+            return False
+        sharers = sharers_of(self._steps)
+        earlier = [sharer for index, sharer in sharers.items() if index < self._index]
+        later = [sharer for index, sharer in sharers.items() if index > self._index]
+        return not (earlier and any(map(Sharer._may_have_state, later)) and any(map(Sharer._may_have_state, earlier)))
+
+    def _may_have_state(self) -> bool:
+        return self._memory.state.has_changed(quickly=True) or self._memory.loaded not in (
+            None,
+            internal.seeded_states(),
+        )
 
     @property
     def _needs_trial(self) -> bool:
@@ -412,7 +343,7 @@ class Sharer:
         return self._wants_help(calls) and self._helpers().capacity() != 0
 
     def _wants_help(self, calls: _Calls) -> bool:
-        return not (self._is_off or self._has_recorded_enough) and self._is_slow(calls)
+        return not (self._is_off or self._is_finishing) and self._is_slow(calls)
 
     def _is_slow(self, calls: _Calls) -> bool:
         if self._call_s < CALL_MIN_S or self._output_bytes > self._task.block_bytes:
@@ -590,6 +521,16 @@ def sharer_of(step: Any) -> Sharer | None:
     """Return the sharer of a step that this thread is running, if its calls may move."""
     sharer: Sharer | None = getattr(_local, "sharers", {}).get(id(step))
     return sharer
+
+
+def sharers_of(steps: Sequence[Any]) -> dict[int, Sharer]:
+    """Return the sharers of those steps that have one, by index."""
+    return {index: sharer for index, step in enumerate(steps) if (sharer := sharer_of(step))}
+
+
+def store_recorded(steps: Sequence[Any]) -> dict[int, tuple[Any, int]]:
+    """Return `TaskContext.recorded` for the task that resumes the piece."""
+    return {index: stored for index, sharer in sharers_of(steps).items() if (stored := sharer.recorded.store())}
 
 
 def with_outcomes(step: Any, runs: Iterable[GroupRun]) -> Iterator[tuple[GroupRun, Iterator[Outcome | None]]]:
