@@ -311,7 +311,7 @@ def test_futile_rehearsals_are_rare(monkeypatch, tmp_path, reason):
         shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda sharer, _: sharer._index == 1
         rehearsal.perf_counter = clock.__next__
         dataset.materialize()
-    assert 0 < len(feeds) < 20
+    assert 0 < len(feeds) < 10
 
 
 @pytest.mark.usefixtures("two_cpus")

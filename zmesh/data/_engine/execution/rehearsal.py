@@ -26,7 +26,7 @@ from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.execution.outcomes import Outcome
 from zmesh.data._engine.execution.read_ahead import Window
 from zmesh.data._engine.execution.recorded_calls import RecordedCalls
-from zmesh.data._engine.execution.shared_calls import Sharer, sharers_of
+from zmesh.data._engine.execution.shared_calls import CALL_MIN_S, Sharer, sharers_of
 from zmesh.data._engine.pieces import LazyTable
 from zmesh.data._engine.queries import computed
 from zmesh.data._engine.task_context import DiagnosticsQueue, TaskContext, collect_diagnostics, record_warning
@@ -34,7 +34,9 @@ from zmesh.data._engine.task_context import DiagnosticsQueue, TaskContext, colle
 # Tables are rehearsed if they would fit into the block with this many times the usual output. The margin is wider if
 # the end of a block can cut a batch, because all later batches would then have been computed in vain.
 MARGIN, BATCH_MARGIN = 2, 8
-FUTILE_SHARE = 0.1  # of the time, for rehearsals in which the slow calls take less than the steps before them
+# A rehearsal is futile unless the slow calls take this many times as long as the work that it repeats.
+# Futile ones may take this share of the time.
+SLOW_RATIO_MIN, FUTILE_SHARE = 4, 0.05
 OUTCOME_BYTES = 500  # the memory of a recorded call, besides its values
 
 
@@ -152,7 +154,9 @@ class Rehearsal:
         recorders = {
             number: _Recorder(steps[number], sharer, self._task) for number, sharer in sharers_of(steps).items()
         }
-        stream = self._feed(table, recorders[slow[0]], rows_max, table_rows_max)
+        stream = self._feed(
+            table, [one for number, one in recorders.items() if number <= slow[0]], rows_max, table_rows_max
+        )
         for number, step in enumerate(steps):
             stream = missing_columns.fill(stream, step, number) if step.fills else stream
             if number not in recorders:
@@ -170,8 +174,9 @@ class Rehearsal:
                 raise recorder.error
         return table
 
-    def _feed(self, first: Any, slow: _Recorder, rows_max: float, table_rows_max: float) -> Iterator[Any]:
-        """Yield tables until the first slow step has enough calls, or finding them takes longer than making them."""
+    def _feed(self, first: Any, recorders: list[_Recorder], rows_max: float, table_rows_max: float) -> Iterator[Any]:
+        """Yield tables until the first slow step has enough calls, or finding them takes too long."""
+        *earlier, slow = recorders
         calls_max, rows, nbytes = slow.sharer.window_calls, 0, 0
         began_s = perf_counter() - self._reading_s
         for table in itertools.chain([first], self._upcoming()):
@@ -181,7 +186,9 @@ class Rehearsal:
                 break
             yield table
             rows, nbytes = rows + len(table), nbytes + _size_of_input(table)
-            if (seconds := perf_counter() - self._reading_s - began_s) > (slow.calls + 1) * slow.sharer.call_s:
+            seconds = perf_counter() - self._reading_s - began_s
+            seconds -= sum(one.calls * one.sharer.call_s for one in earlier if one.sharer.call_s >= CALL_MIN_S)
+            if SLOW_RATIO_MIN * seconds > (slow.calls + 1) * slow.sharer.call_s:
                 self._paused_until_s = perf_counter() + seconds / FUTILE_SHARE
                 break
             if slow.calls >= calls_max or nbytes >= self._task.block_bytes:
