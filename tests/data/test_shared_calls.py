@@ -315,6 +315,24 @@ def test_futile_rehearsals_are_rare(monkeypatch, tmp_path, reason):
 
 
 @pytest.mark.usefixtures("two_cpus")
+def test_a_rehearsal_whose_inputs_fill_the_memory_is_not_futile(monkeypatch, tmp_path):
+    def slow(row):
+        np._test_seconds += 1
+        return {"id": row["id"]}
+
+    pauses, feed = [], rehearsal.Rehearsal._feed
+    monkeypatch.setattr(np, "_test_seconds", 0, raising=False)
+    monkeypatch.setattr(rehearsal.Rehearsal, "_feed", lambda *args: pauses.append(args[0]._backoff) or feed(*args))
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
+    dataset = small_files(tmp_path / "rows", range(61)).map(lambda row: row | {"image": bytes(10_000)}).map(slow)
+    with always_helped(random.Random(0), []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda sharer, _: sharer._index == 1
+        rehearsal.perf_counter = lambda: np._test_seconds
+        dataset.materialize()
+    assert pauses == [1] * 6
+
+
+@pytest.mark.usefixtures("two_cpus")
 def test_a_source_may_reuse_its_array():
     class Source(data.Datasource):
         def get_read_tasks(self, parallelism):

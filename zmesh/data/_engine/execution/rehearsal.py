@@ -35,8 +35,8 @@ from zmesh.data._engine.task_context import DiagnosticsQueue, TaskContext, colle
 # the end of a block can cut a batch, because all later batches would then have been computed in vain.
 MARGIN, BATCH_MARGIN = 2, 8
 # A rehearsal is futile unless the slow calls take this many times as long as the work that it repeats.
-# Futile ones may take this share of the time.
-SLOW_RATIO_MIN, FUTILE_SHARE = 4, 0.05
+# The pause after each futile one doubles, up to this many times its duration.
+SLOW_RATIO_MIN, BACKOFF_MAX = 4, 32
 OUTCOME_BYTES = 500  # the memory of a recorded call, besides its values
 
 
@@ -63,9 +63,8 @@ class _Recorder:
         inputs = (table if isinstance(table, GroupRun) else kernels.as_table(table) for table in tables)
         runs = map(self._counted, self._step.runs(inputs, [*self.sharer.partial_batch]))
         for first in runs:
-            window = Window(
-                first, runs, math.inf if self.sharer.wants_input else 0, self._task.block_bytes, lambda x: x
-            )
+            calls_max = math.inf if self.sharer.wants_input else 0
+            window = Window(first, runs, calls_max, self._task.block_bytes, lambda run: run)
             outcomes = iter(self._outcomes(window.runs))
             recorded = [[*itertools.islice(outcomes, run.count)] for run in window.runs]
             for run, own in zip(window.runs, recorded, strict=True):
@@ -119,6 +118,7 @@ class Rehearsal:
         self._peeked = deque[Any]()  # the last may be None for the end, or the exception that reading has raised
         self._diagnostics = DiagnosticsQueue()
         self._reading_s = self._paused_until_s = 0.0
+        self._backoff = 1
 
     def __iter__(self) -> Iterator[Any]:
         while True:
@@ -154,9 +154,8 @@ class Rehearsal:
         recorders = {
             number: _Recorder(steps[number], sharer, self._task) for number, sharer in sharers_of(steps).items()
         }
-        stream = self._feed(
-            table, [one for number, one in recorders.items() if number <= slow[0]], rows_max, table_rows_max
-        )
+        up_to_first_slow = [recorder for number, recorder in recorders.items() if number <= slow[0]]
+        stream = self._feed(table, up_to_first_slow, rows_max, table_rows_max)
         for number, step in enumerate(steps):
             stream = missing_columns.fill(stream, step, number) if step.fills else stream
             if number not in recorders:
@@ -185,14 +184,18 @@ class Rehearsal:
             if isinstance(table, Exception | LazyTable) or len(table) > min(table_rows_max, rows_max - rows):
                 break
             yield table
+            if slow.sharer.recorded.entries:  # its window was full, and it has made those calls
+                break
             rows, nbytes = rows + len(table), nbytes + _size_of_input(table)
             seconds = perf_counter() - self._reading_s - began_s
             seconds -= sum(one.calls * one.sharer.call_s for one in earlier if one.sharer.call_s >= CALL_MIN_S)
             if SLOW_RATIO_MIN * seconds > (slow.calls + 1) * slow.sharer.call_s:
-                self._paused_until_s = perf_counter() + seconds / FUTILE_SHARE
-                break
+                self._paused_until_s = perf_counter() + self._backoff * seconds
+                self._backoff = min(2 * self._backoff, BACKOFF_MAX)
+                raise _EndError
             if slow.calls >= calls_max or nbytes >= self._task.block_bytes:
                 break
+        self._backoff = 1
         raise _EndError
 
     def _upcoming(self) -> Iterator[Any]:
