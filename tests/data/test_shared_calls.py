@@ -26,6 +26,7 @@ import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data._engine.execution import recorded_calls, rehearsal, shared_calls  # noqa: E402
+from zmesh.data._engine.execution.outcomes import Outcome  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 from zmesh.data._engine.formats import bundles  # noqa: E402
 
@@ -283,7 +284,7 @@ def test_a_rehearsal_reports_a_damaged_file_in_its_turn(tmp_path, on_error):
 
 
 @pytest.mark.usefixtures("two_cpus")
-@pytest.mark.parametrize("order", ["draw draw slow", "draw slow draw", "slow draw draw"])
+@pytest.mark.parametrize("order", ["draw slow", "draw draw slow", "draw slow draw", "slow draw draw"])
 def test_steps_that_share_a_generator_take_turns(tmp_path, order):
     def draw(row):
         return row | {f"draw {len(row)}": generator.random()}
@@ -297,7 +298,7 @@ def test_steps_that_share_a_generator_take_turns(tmp_path, order):
         shared_calls.WINDOW_CHUNKS = 1000
         shared_calls.Sharer._is_slow = lambda sharer, _: sharer._index == order.split().index("slow")
         assert outcome_of(dataset) == expected
-    assert bool(moved) == (order != "draw slow draw")
+    assert bool(moved) == (order in ("draw slow", "slow draw draw"))
 
 
 @pytest.mark.usefixtures("two_cpus")
@@ -350,16 +351,61 @@ def test_a_source_may_reuse_its_array():
 
 
 @pytest.mark.usefixtures("two_cpus")
-def test_a_function_may_reuse_its_array_if_each_file_has_one_row(tmp_path):
+@pytest.mark.parametrize("has_state", [False, True])
+def test_shifted_batches_are_shared_again_unless_they_have_state(monkeypatch, tmp_path, has_state):
+    def fresh(batch):
+        ids = [number for number in batch["id"].tolist() if number not in seen]
+        seen.update(ids * has_state)
+        return {"id": ids, "first": [ids[0] for _ in ids]}
+
+    def grow(row):
+        return row | {"data": bytes(100_000 * (row["id"] == 41))}
+
+    seen, files = set(), small_files(tmp_path / "rows", range(0, 301, 3))
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
+    expected = outcome_of(dataset := files.map_batches(fresh, batch_size=4).map(grow))
+    seen.clear()
+    with always_helped(random.Random(0), moved := []):
+        rehearsal.BATCH_MARGIN, shared_calls.WINDOW_CHUNKS = 8, 1000
+        shared_calls.Sharer._is_slow = lambda sharer, _: sharer._index == 1
+        assert outcome_of(dataset) == expected
+    assert len(expected[0]) == 2
+    assert has_state or sum(run.count for chunk in moved if chunk.task.part for run in chunk.inputs) > 200
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_an_input_that_cannot_be_converted_fails_in_its_turn(tmp_path):
+    (tmp_path / "rows").mkdir()
+    for number in range(40):
+        text = pa.array([b"\xff" if number == 30 else b"a"]).view(pa.string())
+        pq.write_table(pa.table({"id": [number], "text": text}), tmp_path / "rows" / f"{number:03}.parquet")
+    files = data.read_parquet(tmp_path / "rows", override_num_blocks=1)
+    datasets = [files.map(dict), files.map(dict).map(lambda row: {"id": 1 // (row["id"] - 20)})]
+    expected = outcome_of(datasets[1])
+    with always_helped(random.Random(0), []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda sharer, _: sharer._index == 0
+        outcomes = [*map(outcome_of, datasets)]
+    assert [outcome[1] for outcome in outcomes] == ["TaskError(UnicodeDecodeError)", "TaskError(ZeroDivisionError)"]
+    assert outcomes[1] == expected
+
+
+def test_the_size_of_a_long_list_counts_all_of_its_items():
+    outcome = Outcome([{"cell": [0.5] * 50_000}])
+    assert 8 * 50_000 < outcome.nbytes < 32 * 50_000 < outcome.memory_bytes
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.parametrize("rows", [1, 2])
+def test_a_function_may_reuse_its_array_for_each_file(tmp_path, rows):
     def fill(row):
         buffer = vars(np).setdefault("_test_buffer", np.zeros(1))  # as a library would own it
-        buffer[:] = row["id"]
+        buffer[:] = row["id"] // rows
         return {"id": buffer}
 
-    dataset = small_files(tmp_path / "rows", range(41)).map(fill).map(lambda row: {"id": row["id"][0]})
+    dataset = small_files(tmp_path / "rows", range(0, 41, rows)).map(fill).map(lambda row: {"id": row["id"][0]})
     with always_helped(random.Random(0), moved := []):
         shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
-        assert [row["id"] for row in dataset.take_all()] == [*range(40)]
+        assert [row["id"] for row in dataset.take_all()] == [number // rows for number in range(40)]
     assert moved
 
 

@@ -7,11 +7,11 @@ import itertools
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from zmesh._base.sparse_dicts import Padded, Unpadded
@@ -534,7 +534,7 @@ class RowStep(UdfStep):
             cells, values, error, remainder = dict(row), list[Any](), None, None
             try:
                 result = self.function(row, *self.args, **self.kwargs)
-                rows = map(_copied, _checked_rows(result) if self.kind == FLAT_MAP else [result])
+                rows = map(partial(_detached, cells), _checked_rows(result) if self.kind == FLAT_MAP else [result])
                 remainder = collect(values, rows, result, task)
             except Exception as raised:
                 error = raised
@@ -543,9 +543,6 @@ class RowStep(UdfStep):
             if remainder is not None:
                 remainder, later = itertools.tee(remainder)
                 details = itertools.chain(details, map(partial(_kept_cells, cells), later))
-            if run.count == 1:  # the task would convert these rows before the function could reuse their arrays
-                with suppress(Exception):
-                    values = copy.deepcopy(values)
             yield Outcome(values, details, error, remainder)
 
     def _outputs(self, calls: Iterator[tuple[Any, Callable[[], Any]]], task: TaskContext, first: int) -> Iterator[Any]:
@@ -560,6 +557,15 @@ class RowStep(UdfStep):
                 self.fail(error, task, row, item)
                 if self.kind == FILTER:
                     yield False
+
+
+def _detached(cells: dict[str, Any], row: Any) -> Any:
+    """Copy a row and its new containers, which the function may reuse before the row is converted."""
+    row = _copied(row)
+    for name, cell in row.items() if isinstance(row, dict) else ():
+        if isinstance(cell, np.ndarray | list | dict | bytearray) and cells.get(name) is not cell:
+            dict.__setitem__(row, name, copy.copy(cell))  # a `Padded` row must not take this for an assignment
+    return row
 
 
 def _kept_cells(cells: dict[str, Any], row: Any) -> list[str]:

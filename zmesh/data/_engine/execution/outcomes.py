@@ -3,12 +3,16 @@
 import os
 import pickle
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from zmesh._api import internal
+from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.task_context import TaskContext
+
+SAMPLE_ITEMS = 1000  # a longer list's size is estimated from this many items
+PICKLED_NUMBER_BYTES, NUMBER_BYTES, OUTCOME_BYTES = 9, 40, 500  # the last two in memory
 
 
 class Outcome(NamedTuple):
@@ -22,8 +26,13 @@ class Outcome(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The approximate size of the values."""
+        """The approximate size of the values in a message."""
         return sum(map(_size_of_value, self.values))
+
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate memory that it holds."""
+        return OUTCOME_BYTES + _size_of_value(self.values, NUMBER_BYTES)
 
     def replay(self) -> Iterator[Any]:
         """Yield the values, and then raise the error."""
@@ -44,6 +53,17 @@ class Outcome(NamedTuple):
 ABANDONED = Outcome([], is_abandoned=True)
 
 
+def make_calls(step: Any, runs: Iterable[GroupRun], task: TaskContext) -> Iterator[Outcome]:
+    """Yield the outcome of each call. If an input cannot be converted, the task gets that error in its turn."""
+    for run in runs:
+        remaining = run.count
+        with suppress(Exception):
+            for outcome in step.outcomes(run, task):
+                remaining -= 1
+                yield outcome
+        yield from [ABANDONED] * remaining
+
+
 def collect(values: list[Any], outputs: Iterator[Any], result: Any, task: TaskContext) -> Iterator[Any] | None:
     """Add a call's outputs to `values`. If its result is a generator of more than a block, return the remainder."""
     nbytes = 0
@@ -54,9 +74,14 @@ def collect(values: list[Any], outputs: Iterator[Any], result: Any, task: TaskCo
     return None
 
 
-def _size_of_value(value: Any) -> int:
-    if isinstance(value, dict | list | tuple):
-        return 8 + sum(map(_size_of_value, value.values() if isinstance(value, dict) else value[:1000]))
+def _size_of_value(value: Any, number_bytes: int = PICKLED_NUMBER_BYTES) -> int:
+    if type(value) in (int, float):
+        return number_bytes
+    if isinstance(value, dict):
+        return 8 + sum(_size_of_value(cell, number_bytes) for cell in value.values())
+    if isinstance(value, list | tuple):
+        sample = value[:SAMPLE_ITEMS]
+        return 8 + sum(_size_of_value(item, number_bytes) for item in sample) * len(value) // max(1, len(sample))
     nbytes = getattr(value, "nbytes", None)
     if type(nbytes) is int:
         return nbytes

@@ -30,13 +30,21 @@ class RecordedCalls:
             self.entries.append((run.slice(0, len(outcomes)), outcomes))
 
     def take(self, run: GroupRun) -> list[Outcome]:
-        """Remove and return the outcomes of a run's first calls. Those for other inputs are abandoned."""
+        """Remove and return the outcomes of a run's first calls.
+
+        Those for inputs with other columns or types are abandoned, since the rows were only sliced differently. Other
+        rows mean that batches have shifted, so all later outcomes are discarded too.
+        """
         taken: list[Outcome] = []
         while self.entries and len(taken) < run.count:
             recorded, outcomes = self._pop(run.count - len(taken))
             actual = run.slice(len(taken), len(taken) + len(outcomes))
-            is_same = recorded.places == actual.places and self._step.is_same_input(recorded.table, actual.table)
-            taken += outcomes if is_same else [ABANDONED] * len(outcomes)
+            if recorded.places == actual.places and self._step.is_same_input(recorded.table, actual.table):
+                taken += outcomes
+            elif recorded.places == actual.places and recorded.table.schema != actual.table.schema:
+                taken += [ABANDONED] * len(outcomes)
+            else:
+                self.entries.clear()
         return taken
 
     def _pop(self, count: int) -> tuple[GroupRun, Sequence[Outcome]]:

@@ -37,7 +37,6 @@ MARGIN, BATCH_MARGIN = 2, 8
 # A rehearsal is futile unless the slow calls take this many times as long as the work that it repeats.
 # The pause after each futile one doubles, up to this many times its duration.
 SLOW_RATIO_MIN, BACKOFF_MAX = 4, 32
-OUTCOME_BYTES = 500  # the memory of a recorded call, besides its values
 
 
 class _EndError(Exception):
@@ -55,7 +54,8 @@ class _Recorder:
     def __init__(self, step: Any, sharer: Sharer, task: TaskContext) -> None:
         self.sharer, self._step, self._task = sharer, step, task
         self._earlier, sharer.recorded = sharer.recorded, RecordedCalls(step)
-        self.calls = self._nbytes = 0
+        self._calls_max = math.inf if sharer.wants_input else 0  # in one window
+        self.calls, self._nbytes = 0, 0.0
         self.error: Exception | None = None
 
     def runs_with_outcomes(self, tables: Iterable[Any]) -> Iterator[tuple[GroupRun, Iterator[Outcome]]]:
@@ -63,8 +63,7 @@ class _Recorder:
         inputs = (table if isinstance(table, GroupRun) else kernels.as_table(table) for table in tables)
         runs = map(self._counted, self._step.runs(inputs, [*self.sharer.partial_batch]))
         for first in runs:
-            calls_max = math.inf if self.sharer.wants_input else 0
-            window = Window(first, runs, calls_max, self._task.block_bytes, lambda run: run)
+            window = Window(first, runs, self._calls_max, self._task.block_bytes, lambda run: run)
             outcomes = iter(self._outcomes(window.runs))
             recorded = [[*itertools.islice(outcomes, run.count)] for run in window.runs]
             for run, own in zip(window.runs, recorded, strict=True):
@@ -82,13 +81,13 @@ class _Recorder:
 
     def _outcomes(self, runs: list[GroupRun]) -> list[Outcome]:
         outcomes = [outcome for run in runs for outcome in self._earlier.take(run)]
-        self._nbytes += sum(outcome.nbytes + OUTCOME_BYTES for outcome in outcomes)
+        self._nbytes += sum(outcome.memory_bytes for outcome in outcomes)
         if not all(map(self._can_replay, outcomes)):
             return outcomes
         try:
             for outcome in self.sharer.call_ahead(runs, len(outcomes), self._is_full):
                 outcomes.append(outcome)
-                self._nbytes += self._task.max_bytes if outcome.remainder else outcome.nbytes + OUTCOME_BYTES
+                self._nbytes += outcome.memory_bytes if self._can_replay(outcome) else math.inf
         except Exception as error:
             self.error = error
         return outcomes
@@ -98,7 +97,7 @@ class _Recorder:
         return not (outcome.remainder or outcome.is_abandoned) and (self._step.skips or outcome.error is None)
 
     def _is_full(self) -> bool:
-        return self._nbytes >= self._task.max_bytes
+        return self._nbytes >= self._task.block_bytes
 
     def end(self) -> None:
         """Keep the earlier records that were not reached. A step with too little input must ask again."""
@@ -146,9 +145,8 @@ class Rehearsal:
         if not slow or self._sharers[slow[-1]].recorded.entries or perf_counter() < self._paused_until_s:
             return table
         steps = self._steps[: slow[-1] + 1]
-        may_cut = not self._task.is_single_task and any((getattr(step, "size", 0) or 0) > 1 for step in steps)
-        rows_max = fitting_rows / (BATCH_MARGIN if may_cut else MARGIN)
-        if len(table) > min(table_rows_max, rows_max):
+        rows_max = fitting_rows / (BATCH_MARGIN if any(map(self._may_cut, steps)) else MARGIN)
+        if len(table) > min(table_rows_max, rows_max) or not self._is_safe(steps):
             return table
         table = self._kept(table)
         recorders = {
@@ -172,6 +170,17 @@ class Rehearsal:
             if recorder.error is not None:
                 raise recorder.error
         return table
+
+    def _may_cut(self, step: Any) -> bool:
+        """Return whether the end of a block can cut a batch of a step."""
+        return not self._task.is_single_task and (getattr(step, "size", None) or 0) > 1
+
+    def _is_safe(self, steps: Sequence[Any]) -> bool:
+        """Return whether no call with state can be repeated. Only the first function's rows never change."""
+        return not any(
+            (position or self._may_cut(steps[number])) and not sharer.wants_input and sharer.may_have_state()
+            for position, (number, sharer) in enumerate(sharers_of(steps).items())
+        )
 
     def _feed(self, first: Any, recorders: list[_Recorder], rows_max: float, table_rows_max: float) -> Iterator[Any]:
         """Yield tables until the first slow step has enough calls, or finding them takes too long."""

@@ -26,7 +26,7 @@ from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
-from zmesh.data._engine.execution.outcomes import Outcome
+from zmesh.data._engine.execution.outcomes import Outcome, make_calls
 from zmesh.data._engine.execution.read_ahead import BARRIER, Window
 from zmesh.data._engine.execution.recorded_calls import RecordedCalls
 from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
@@ -92,14 +92,14 @@ class Chunk(NamedTuple):
         draws, loaded = internal.Draws(), None
         unloaded = internal.seeded_states() if memory.loaded is None else None
         with collect_diagnostics() as diagnostics:
-            for outcome in (outcome for run in self.inputs for outcome in step.outcomes(run, self.task)):
+            for outcome in make_calls(step, self.inputs, self.task):
                 if memory.loaded is None:
                     memory.end_first_call()
                     draws = internal.Draws()  # those of the first call are judged by `loaded`
                     loaded = None if memory.loaded == unloaded else memory.loaded
                 outcomes.append(outcome.portable(step.name) if is_helper else outcome)
                 is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
-                if is_late or outcome.error is not None or outcome.remainder:
+                if is_late or outcome.error is not None or outcome.remainder or outcome.is_abandoned:
                     break
         seconds, failure = perf_counter() - began_s, None
         if outcome.error is not None and is_helper:
@@ -226,20 +226,20 @@ class Sharer:
             next(outcomes, None)  # it ends the sample
 
     def call_ahead(self, runs: list[GroupRun], first: int, is_full: Callable[[], bool]) -> Iterator[Outcome]:
-        """Yield the outcomes of the calls from number `first` on, up to an error that ends the task.
+        """Yield the outcomes of the calls from number `first` on, up to a fatal error or a change of state.
 
         Args:
             is_full: Returns whether to stop. The chunks on offer are still finished, so that no call is made in vain.
         """
-        all_calls, step, own = _Calls(runs), self._steps[self._index], None
+        all_calls, step, own, was_off = _Calls(runs), self._steps[self._index], None, self._is_off
         calls = _Calls(all_calls.slice(first, all_calls.count))
         for number, outcome in enumerate(self._each(calls)):
             if outcome is not None:
                 own = None
-            elif is_full():
+            elif is_full() or self._is_off != was_off:
                 break
             else:
-                own = own or (one for run in calls.slice(number, calls.count) for one in step.outcomes(run, self._task))
+                own = own or make_calls(step, calls.slice(number, calls.count), self._task)
                 outcome = next(own)
                 self._sample_bytes += outcome.nbytes
             yield outcome
@@ -247,7 +247,7 @@ class Sharer:
                 break
             self._is_finishing = is_full()
         self._is_finishing, self._paused_s = False, perf_counter()
-        if self.wants_input and calls.count:
+        if calls.count:
             self._check_demand(calls)
 
     def _is_fatal(self, outcome: Outcome) -> bool:
@@ -265,9 +265,10 @@ class Sharer:
         sharers = sharers_of(self._steps)
         earlier = [sharer for index, sharer in sharers.items() if index < self._index]
         later = [sharer for index, sharer in sharers.items() if index > self._index]
-        return not (earlier and any(map(Sharer._may_have_state, later)) and any(map(Sharer._may_have_state, earlier)))
+        return not (earlier and any(map(Sharer.may_have_state, later)) and any(map(Sharer.may_have_state, earlier)))
 
-    def _may_have_state(self) -> bool:
+    def may_have_state(self) -> bool:
+        """Return whether the function's variables have changed, or any step has drawn from a seeded generator."""
         return self._memory.state.has_changed(quickly=True) or self._memory.loaded not in (
             None,
             internal.seeded_states(),
