@@ -240,14 +240,17 @@ def test_sudden_growth_among_small_files_moves_no_block_and_repeats_only_batches
 @pytest.mark.usefixtures("two_cpus")
 @pytest.mark.parametrize("fault", [None, "put", "get"])
 def test_the_next_task_uses_the_calls_beyond_a_block_or_else_repeats_them(monkeypatch, tmp_path, fault):
-    def grow(row):
+    def logged(row):
         with open(log, "a") as file:
             file.write(f"{row['id']}\n")
+        return row
+
+    def grow(row):
         return row | {"data": bytes(3000 * (row["id"] >= 50))}
 
     def blocks():
         log.write_text("")
-        return [table["id"].to_pylist() for table in zmesh.get(files.map(grow).to_arrow_refs())]
+        return [table["id"].to_pylist() for table in zmesh.get(files.map(logged).map(grow).to_arrow_refs())]
 
     def fail(_):
         raise (zmesh.exceptions.SerializationError if fault == "put" else zmesh.exceptions.ObjectLostError)(fault)
@@ -260,7 +263,8 @@ def test_the_next_task_uses_the_calls_beyond_a_block_or_else_repeats_them(monkey
         setattr(api, fault, fail)
     expected = blocks()
     with always_helped(random.Random(0), []):
-        rehearsal.MARGIN, shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 8, 1000, lambda *_: True
+        rehearsal.MARGIN, shared_calls.WINDOW_CHUNKS = 8, 1000
+        shared_calls.Sharer._is_slow = lambda sharer, _: sharer._index == 0
         assert blocks() == expected
     assert len(expected) > 1
     assert (sorted(map(int, log.read_text().split())) == [*range(400)]) == (fault is None)

@@ -269,10 +269,8 @@ class Sharer:
 
     def may_have_state(self) -> bool:
         """Return whether the function's variables have changed, or any step has drawn from a seeded generator."""
-        return self._memory.state.has_changed(quickly=True) or self._memory.loaded not in (
-            None,
-            internal.seeded_states(),
-        )
+        has_drawn = self._memory.loaded not in (None, internal.seeded_states())
+        return has_drawn or self._memory.state.has_changed(quickly=True)
 
     @property
     def _needs_trial(self) -> bool:
