@@ -25,10 +25,13 @@ import pyarrow.parquet as pq  # noqa: E402
 import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
+from zmesh.data._engine.computation.group_runs import GroupRun  # noqa: E402
 from zmesh.data._engine.execution import recorded_calls, rehearsal, shared_calls  # noqa: E402
 from zmesh.data._engine.execution.outcomes import Outcome  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 from zmesh.data._engine.formats import bundles  # noqa: E402
+from zmesh.data._engine.steps import BatchStep, RowStep  # noqa: E402
+from zmesh.data.expressions import lit  # noqa: E402
 
 SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:72").split(":")))
 
@@ -273,13 +276,14 @@ def test_the_next_task_uses_the_calls_beyond_a_block_or_else_repeats_them(monkey
 
 @pytest.mark.usefixtures("two_cpus")
 @pytest.mark.expects_warnings("data.skipped_rows")
+@pytest.mark.parametrize("bad_id", [20, 35])
 @pytest.mark.parametrize("on_error", ["raise", "skip"])
-def test_a_rehearsal_reports_a_damaged_file_in_its_turn(tmp_path, on_error):
+def test_a_rehearsal_reports_a_damaged_file_in_its_turn(tmp_path, on_error, bad_id):
     small_files(tmp_path / "rows", range(41))
     damaged = tmp_path / "rows" / "030.parquet"
     damaged.write_bytes(b"PAR1" + b"\xff" * 40 + damaged.read_bytes()[44:])
     dataset = data.read_parquet(tmp_path / "rows", override_num_blocks=1, on_error=on_error)
-    dataset = dataset.map(lambda row: {"id": 1 // (row["id"] - 20)}, on_error=on_error)
+    dataset = dataset.map(lambda row: {"id": 1 // (row["id"] - bad_id)}, on_error=on_error)
     expected = outcome_of(dataset)
     with always_helped(random.Random(0), moved := []):
         shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
@@ -329,9 +333,9 @@ def test_a_rehearsal_whose_inputs_fill_the_memory_is_not_futile(monkeypatch, tmp
     monkeypatch.setattr(np, "_test_seconds", 0, raising=False)
     monkeypatch.setattr(rehearsal.Rehearsal, "_feed", lambda *args: pauses.append(args[0]._backoff) or feed(*args))
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
-    dataset = small_files(tmp_path / "rows", range(61)).map(lambda row: row | {"image": bytes(10_000)}).map(slow)
+    dataset = small_files(tmp_path / "rows", range(61)).with_column("text", lit("x" * 10_000)).map(slow)
     with always_helped(random.Random(0), []):
-        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda sharer, _: sharer._index == 1
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
         rehearsal.perf_counter = lambda: np._test_seconds
         dataset.materialize()
     assert pauses == [1] * 6
@@ -486,3 +490,29 @@ def test_it_is_an_error_if_it_cannot_be_undone():
     rows = data.range(100, override_num_blocks=1).map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row)
     with pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1"):
         rows.take_all()
+
+
+@pytest.mark.usefixtures("two_cpus", "last_offer_first")
+def test_a_rehearsal_does_not_hide_that_error(tmp_path):
+    numbers, files = array.array("i"), small_files(tmp_path / "rows", range(41))
+    rows = files.map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row)
+    with pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1"):
+        rows.take_all()
+
+
+@pytest.mark.parametrize(
+    ("columns", "for_rows", "for_batches"),
+    [
+        ({"x": [math.nan], "y": pa.nulls(1, pa.int64())}, [0, 1], [0, 1]),
+        ({"x": [math.nan], "y": pa.nulls(1)}, [0, 1], [None, 1]),
+        ({"x": [math.nan]}, [None, 1], [None, 1]),
+        ({"x": [5.0], "y": pa.nulls(1, pa.int64())}, [], []),
+    ],
+)
+def test_a_recorded_outcome_is_used_only_for_the_same_input(columns, for_rows, for_batches):
+    run = GroupRun(pa.table({"x": [math.nan, 1.0], "y": [None, 1]}), range(3))
+    for step, expected in (RowStep("map", dict), for_rows), (BatchStep("map_batches", dict), for_batches):
+        recorded = recorded_calls.RecordedCalls(step)
+        recorded.append(run, [Outcome([0]), Outcome([1])])
+        outcomes = recorded.take(GroupRun(pa.table(columns), range(2))) + recorded.take(run.slice(1, 2))
+        assert [None if outcome.is_abandoned else outcome.values[0] for outcome in outcomes] == expected
