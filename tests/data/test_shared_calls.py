@@ -382,6 +382,24 @@ def test_shifted_batches_are_shared_again_unless_they_have_state(monkeypatch, tm
 
 
 @pytest.mark.usefixtures("two_cpus")
+@pytest.mark.parametrize(("size", "first_id"), [(0, 100), (100_000, 20), (100_000, 100)])
+def test_state_that_first_changes_in_a_rehearsal_loses_no_row(monkeypatch, tmp_path, size, first_id):
+    def fresh(batch):
+        ids = [number for number in batch["id"].tolist() if number not in seen]
+        seen.update(number for number in ids if number >= first_id)
+        return {"id": ids}
+
+    seen, files = set(), small_files(tmp_path / "rows", range(0, 301, 3))
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
+    dataset = files.map_batches(fresh, batch_size=4).map(lambda row: row | {"data": bytes(size * (row["id"] == 41))})
+    refusal = pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1")
+    with always_helped(random.Random(0), []), refusal if size and first_id > 41 else contextlib.nullcontext():
+        rehearsal.BATCH_MARGIN, shared_calls.WINDOW_CHUNKS = 8, 1000
+        shared_calls.Sharer._is_slow = lambda sharer, _: sharer._index == 1
+        assert [row["id"] for row in dataset.take_all()] == [*range(300)]
+
+
+@pytest.mark.usefixtures("two_cpus")
 def test_an_input_that_cannot_be_converted_fails_in_its_turn(tmp_path):
     (tmp_path / "rows").mkdir()
     for number in range(40):

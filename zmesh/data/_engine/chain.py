@@ -69,7 +69,7 @@ class TaskResult:
     divisions: Sequence[tuple[int, str, bool]] = ()
     columns: ColumnReports = field(default_factory=dict)
     fallbacks: Sequence[tuple[str, str]] = ()
-    recorded: dict[int, tuple[Any, int]] | None = None
+    recorded: dict[int, tuple[Any, int, bool]] | None = None
 
 
 class _BufferedTable(NamedTuple):

@@ -55,7 +55,7 @@ class TaskContext:
     share: int = 0
     is_earlier_release: bool = True
     calls_max: int = 0
-    recorded: dict[int, tuple[Any, int]] | None = None
+    recorded: dict[int, tuple[Any, int, bool]] | None = None
 
 
 class FileStart(NamedTuple):

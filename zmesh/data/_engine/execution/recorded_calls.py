@@ -9,7 +9,7 @@ from zmesh._api import functions as api
 from zmesh.data._engine import blocks
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.execution.outcomes import ABANDONED, Outcome
-from zmesh.exceptions import MeshError
+from zmesh.exceptions import ConfigError, MeshError
 
 
 class RecordedCalls:
@@ -17,11 +17,13 @@ class RecordedCalls:
 
     Attributes:
         entries: The inputs of consecutive calls, each with their outcomes.
+        has_changed_state: These calls were the first to change the function's variables, so none may be repeated.
     """
 
     def __init__(self, step: Any) -> None:
         self._step = step
         self.entries = deque[tuple[GroupRun, Sequence[Outcome]]]()
+        self.has_changed_state = False
         self._ref: Any = None  # of an earlier task's entries, which end with these
 
     def append(self, run: GroupRun, outcomes: Sequence[Outcome]) -> None:
@@ -41,11 +43,20 @@ class RecordedCalls:
             actual = run.slice(len(taken), len(taken) + len(outcomes))
             if recorded.places == actual.places and self._step.is_same_input(recorded.table, actual.table):
                 taken += outcomes
-            elif recorded.places == actual.places and recorded.table.schema != actual.table.schema:
+                continue
+            self._check_repeatable()
+            if recorded.places == actual.places and recorded.table.schema != actual.table.schema:
                 taken += [ABANDONED] * len(outcomes)
             else:
                 self.entries.clear()
         return taken
+
+    def _check_repeatable(self) -> None:
+        if self.has_changed_state:
+            raise ConfigError(
+                f"{self._step.name} has changed its variables in calls that ran in advance, and that would have to "
+                "run again. Pass concurrency=1 to make each call once"
+            )
 
     def _pop(self, count: int) -> tuple[GroupRun, Sequence[Outcome]]:
         """Remove and return up to this many calls of the first entry."""
@@ -57,7 +68,7 @@ class RecordedCalls:
     def _count(self) -> int:
         return sum(run.count for run, _ in self.entries)
 
-    def store(self) -> tuple[Any, int] | None:
+    def store(self) -> tuple[Any, int, bool] | None:
         """Return the arguments of `load` for the next task. None means that it must make all calls itself."""
         if not self.entries:
             return None
@@ -69,13 +80,14 @@ class RecordedCalls:
             try:
                 self._ref = api.put(entries)
             except MeshError:  # the function returns something that can be converted, but not pickled
+                self._check_repeatable()
                 return None
-        return self._ref, self._count()
+        return self._ref, self._count(), self.has_changed_state
 
-    def load(self, ref: Any, count: int) -> None:
+    def load(self, ref: Any, count: int, has_changed_state: bool) -> None:
         """Begin with the last `count` calls of stored entries."""
         with suppress(MeshError):  # their host has died
-            self.entries, self._ref = deque(api.get(ref)), ref
+            self.entries, self._ref, self.has_changed_state = deque(api.get(ref)), ref, has_changed_state
             used = self._count() - count
             while used:
                 used -= len(self._pop(used)[1])

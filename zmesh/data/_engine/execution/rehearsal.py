@@ -55,6 +55,7 @@ class _Recorder:
         self.sharer, self._step, self._task = sharer, step, task
         self._earlier, sharer.recorded = sharer.recorded, RecordedCalls(step)
         self._calls_max = math.inf if sharer.wants_input else 0  # in one window
+        self._had_state = sharer.may_have_state()
         self.calls, self._nbytes = 0, 0.0
         self.error: Exception | None = None
 
@@ -72,7 +73,7 @@ class _Recorder:
                 if len(own) < run.count or not all(map(self._can_replay, own)):
                     raise _EndError
                 yield run, iter(own)
-            if self._is_full():
+            if self._is_full() or self._has_gained_state():
                 raise _EndError
 
     def _counted(self, run: GroupRun) -> GroupRun:
@@ -96,12 +97,16 @@ class _Recorder:
         """Return whether the chain can still use an outcome after this has."""
         return not (outcome.remainder or outcome.is_abandoned) and (self._step.skips or outcome.error is None)
 
+    def _has_gained_state(self) -> bool:
+        return not self._had_state and self.sharer.may_have_state()
+
     def _is_full(self) -> bool:
         return self._nbytes >= self._task.block_bytes
 
     def end(self) -> None:
         """Keep the earlier records that were not reached. A step with too little input must ask again."""
         self.sharer.recorded.entries += self._earlier.entries
+        self.sharer.recorded.has_changed_state = self._has_gained_state()
         self.sharer.wants_input &= self.calls > 1
 
 

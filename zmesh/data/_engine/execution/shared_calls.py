@@ -527,7 +527,7 @@ def sharers_of(steps: Sequence[Any]) -> dict[int, Sharer]:
     return {index: sharer for index, step in enumerate(steps) if (sharer := sharer_of(step))}
 
 
-def store_recorded(steps: Sequence[Any]) -> dict[int, tuple[Any, int]]:
+def store_recorded(steps: Sequence[Any]) -> dict[int, tuple[Any, int, bool]]:
     """Return `TaskContext.recorded` for the task that resumes the piece."""
     return {index: stored for index, sharer in sharers_of(steps).items() if (stored := sharer.recorded.store())}
 
