@@ -342,6 +342,18 @@ def test_a_rehearsal_whose_inputs_fill_the_memory_is_not_futile(monkeypatch, tmp
 
 
 @pytest.mark.usefixtures("two_cpus")
+def test_a_step_that_turns_out_to_be_slow_during_a_rehearsal_is_shared(tmp_path):
+    def is_slow(sharer, calls):
+        return sharer._index == 1 or calls.slice(0, 1)[0].table["id"][0].as_py() >= 10
+
+    dataset = small_files(tmp_path / "rows", range(61)).map(dict).map(dict)
+    with always_helped(random.Random(0), moved := []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, is_slow
+        assert [row["id"] for row in dataset.take_all()] == [*range(60)]
+    assert sum(run.count for chunk in moved if chunk.step == 0 for run in chunk.inputs) > 40
+
+
+@pytest.mark.usefixtures("two_cpus")
 def test_a_source_may_reuse_its_array():
     class Source(data.Datasource):
         def get_read_tasks(self, parallelism):

@@ -73,7 +73,8 @@ class _Recorder:
                 if len(own) < run.count or not all(map(self._can_replay, own)):
                     raise _EndError
                 yield run, iter(own)
-            if self._is_full() or self._has_gained_state():
+            has_become_slow = self.sharer.wants_input and not self._calls_max
+            if self._is_full() or self._has_gained_state() or has_become_slow:
                 raise _EndError
 
     def _counted(self, run: GroupRun) -> GroupRun:
