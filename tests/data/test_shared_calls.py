@@ -26,7 +26,7 @@ import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data._engine.computation.group_runs import GroupRun  # noqa: E402
-from zmesh.data._engine.execution import recorded_calls, rehearsal, shared_calls  # noqa: E402
+from zmesh.data._engine.execution import chunks, recorded_calls, rehearsal, shared_calls  # noqa: E402
 from zmesh.data._engine.execution.outcomes import Outcome  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 from zmesh.data._engine.formats import bundles  # noqa: E402
@@ -113,7 +113,7 @@ def always_helped(rng, moved):
 
         def submit(self, chunk, task):
             moved.append(chunk)
-            memory = shared_calls.memories_of(self.steps)[chunk.step]
+            memory = chunks.memories_of(self.steps)[chunk.step]
             return zmesh.put(zmesh.get(zmesh.put(chunk)).run(self.steps, memory, is_helper=True)), None
 
     def create_sharer(sharer, steps, index, task, _, memory, create=shared_calls.Sharer.__init__):
@@ -130,7 +130,7 @@ def always_helped(rng, moved):
         patch.setattr(RunSettings, "may_use_idle_workers", True)
         patch.setattr(shared_calls.Sharer, "_is_slow", lambda *_: rng.random() < 0.9)
         patch.setattr(shared_calls, "SAMPLE_S", rng.choice([0.0, 1e-4, 1e-3]))
-        patch.setattr(shared_calls, "OVERRUN_S", rng.choice([-1.0, 100.0]))
+        patch.setattr(chunks, "OVERRUN_S", rng.choice([-1.0, 100.0]))
         patch.setattr(shared_calls.Sharer, "__init__", create_sharer)
         yield
 
@@ -404,8 +404,7 @@ def test_state_that_first_changes_in_a_rehearsal_loses_no_row(monkeypatch, tmp_p
     seen, files = set(), small_files(tmp_path / "rows", range(0, 301, 3))
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
     dataset = files.map_batches(fresh, batch_size=4).map(lambda row: row | {"data": bytes(size * (row["id"] == 41))})
-    refusal = pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1")
-    with always_helped(random.Random(0), []), refusal if size and first_id > 41 else contextlib.nullcontext():
+    with always_helped(random.Random(0), []):
         rehearsal.BATCH_MARGIN, shared_calls.WINDOW_CHUNKS = 8, 1000
         shared_calls.Sharer._is_slow = lambda sharer, _: sharer._index == 1
         assert [row["id"] for row in dataset.take_all()] == [*range(300)]

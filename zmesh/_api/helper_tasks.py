@@ -85,6 +85,12 @@ def keeping_cpu() -> Iterator[None]:
         session.core.blocking.keeps_cpu = False
 
 
+def exit_after_task(exits: bool = True) -> None:
+    """Set whether this worker takes no task after the running one, as with `max_calls`."""
+    session: Any = get_current()
+    session.core.is_last_task = exits
+
+
 def unpack_error(packed: bytes) -> BaseException:
     """Return the exception that a helper has caught and packed, with the helper's traceback as its cause."""
     error = task_errors.unpack_error(packed)

@@ -19,6 +19,7 @@ from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
 from zmesh._api.helper_tasks import HelperTasks as HelperTasks
 from zmesh._api.helper_tasks import Promise as Promise
+from zmesh._api.helper_tasks import exit_after_task as exit_after_task
 from zmesh._api.helper_tasks import keeping_cpu as keeping_cpu
 from zmesh._api.helper_tasks import unpack_error as unpack_error
 from zmesh._api.shares import is_shared as is_shared

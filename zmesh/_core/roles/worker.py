@@ -59,6 +59,7 @@ class WorkerCore(ClientCore):
         self._cpu_sample = 0.0, 0.0  # (time, CPU time) at the last AskIdle
         self.sent_warnings: dict[tuple[PeerID, str, str], None] = {}  # (driver, name, key), oldest first
         self._calls: dict[str | bytes, int] = {}  # how often each function with `max_calls` has run here
+        self.is_last_task = False  # the worker exits after the running task
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
         self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
         # Used instead of `_current` in a concurrent actor. Returns the actor call that the current thread is running.
@@ -151,9 +152,10 @@ class WorkerCore(ClientCore):
             # A function has a new spec for each set of options, and a new digest for each value of its globals.
             function = running.spec.options.get("function", running.spec.digest)
             calls = self._calls[function] = self._calls.get(function, 0) + 1
-            if calls >= calls_max:
-                self.thief.block()
-                self.shutdown.begin(now)
+            self.is_last_task |= calls >= calls_max
+        if self.is_last_task:
+            self.thief.block()
+            self.shutdown.begin(now)
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
         """Send an item that a streaming task or call has yielded."""

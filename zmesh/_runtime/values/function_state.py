@@ -100,13 +100,18 @@ class FunctionState:
                 return True
         return any(variable.has_changed() for variable in self._variables)
 
-    def prepare_undo(self) -> Callable[[], bool]:
+    def changes(self) -> set[tuple[int, int]]:
+        """Return a key for each variable that `has_changed` quickly. Functions that share it get the same key."""
+        return {variable.key for variable in self._variables if variable.has_changed()}
+
+    def prepare_undo(self, *, with_generators: bool = True) -> Callable[[], bool]:
         """Return a function that undoes later changes of the variables, and returns whether that has undone all."""
         had_changed = self.has_changed(quickly=True)
         small = (variable.value for variable in self._variables if variable.record is not None)
-        holders = {id(variable.holder): variable.holder for variable in self._variables}
-        saved = SavedContents([*holders.values(), *(value for value, _ in self._large)], small)
-        generators = seeded_generators.states()
+        holders = {id(variable.holder): variable.holder for variable in self._variables if not variable.is_global}
+        names = [(variable.holder, variable.name) for variable in self._variables if variable.is_global]
+        saved = SavedContents([*holders.values(), *(value for value, _ in self._large)], small, names)
+        generators = seeded_generators.states() if with_generators else {}
 
         def undo() -> bool:
             saved.restore()
@@ -127,6 +132,19 @@ class _Variable:
     @property
     def holder(self) -> Any:
         return self._get.func.__self__ if isinstance(self._get.func, types.BuiltinMethodType) else self._get.args[0]
+
+    @property
+    def name(self) -> Any:
+        return self._get.args[-1]
+
+    @property
+    def is_global(self) -> bool:
+        return type(self.holder) is dict and "__builtins__" in self.holder
+
+    @property
+    def key(self) -> tuple[int, int]:
+        value = self._get()  # variables with different names may have been assigned the same number
+        return id(value), 0 if value is self.value else id(self.name)
 
     def new_parts(self) -> Iterator[Getter]:
         """Yield the parts of a value that has become too large to compare as a whole, once."""

@@ -21,9 +21,12 @@ class SavedContents:
         containers: These are saved alone.
         values: These are saved with all that they contain, including the attributes of instances of the program's
             classes. The objects of a library may lead to state that other threads use.
+        names: Pairs of a module's namespace and a name. The module's other variables may change meanwhile.
     """
 
-    def __init__(self, containers: Iterable[Any], values: Iterable[Any]) -> None:
+    def __init__(
+        self, containers: Iterable[Any], values: Iterable[Any], names: Iterable[tuple[dict[str, Any], str]]
+    ) -> None:
         self._saved: dict[int, tuple[Any, list[Any]]] = {}  # by id
         pending = [*values]
         while pending:
@@ -33,6 +36,7 @@ class SavedContents:
                 pending += [vars(value)] if _is_users_instance(value) else []
         self._saved |= {id(container): (container, _contents_of(container)) for container in containers}
         self._setters = [*filter(None, (_state_setter(value) for value, _ in self._saved.values()))]
+        self._setters += [_name_setter(namespace, name) for namespace, name in names]
 
     def restore(self) -> None:
         """Give each container the contents that it had."""
@@ -42,6 +46,12 @@ class SavedContents:
             current = _contents_of(container)
             if len(current) != len(contents) or any(map(operator.is_not, current, contents)):
                 _replace_contents(container, contents)
+
+
+def _name_setter(namespace: dict[str, Any], name: str) -> Callable[[], object]:
+    if name in namespace:
+        return functools.partial(operator.setitem, namespace, name, namespace[name])
+    return functools.partial(namespace.pop, name, None)
 
 
 def _state_setter(value: Any) -> Callable[[], object] | None:
@@ -76,7 +86,7 @@ def _contents_of(value: Any) -> list[Any]:
 
 
 def _replace_contents(container: Any, contents: list[Any]) -> None:
-    if isinstance(container, dict):  # it may be a module's, so it is never emptied
+    if isinstance(container, dict):  # another thread may read it, so it is never emptied
         items = dict(zip(contents, contents[len(contents) // 2 :], strict=False))
         for key in container.keys() - items.keys():
             del container[key]

@@ -5,7 +5,8 @@ ends. With one call for each table, as with small files, only one CPU would work
 tables through the steps on the side, and records the outcome of each call. The chain then runs as usual, and uses a
 recorded outcome where its input is the same. Its output thus cannot depend on the rehearsal.
 
-If the block ends among those tables after all, the task that resumes the piece gets the unused outcomes.
+If the block ends among those tables after all, the task that resumes the piece gets the unused outcomes. Calls that
+were the first to change a function's variables are undone instead, because their input may change.
 """
 
 import itertools
@@ -55,7 +56,8 @@ class _Recorder:
         self.sharer, self._step, self._task = sharer, step, task
         self._earlier, sharer.recorded = sharer.recorded, RecordedCalls(step)
         self._calls_max = math.inf if sharer.wants_input else 0  # in one window
-        self._had_state = sharer.may_have_state()
+        self._first_state = self._state()
+        self._undo = sharer.memory.state.prepare_undo(with_generators=False)
         self.calls, self._nbytes = 0, 0.0
         self.error: Exception | None = None
 
@@ -65,41 +67,50 @@ class _Recorder:
         runs = map(self._counted, self._step.runs(inputs, [*self.sharer.partial_batch]))
         for first in runs:
             window = Window(first, runs, self._calls_max, self._task.block_bytes, lambda run: run)
-            outcomes = iter(self._outcomes(window.runs))
-            recorded = [[*itertools.islice(outcomes, run.count)] for run in window.runs]
-            for run, own in zip(window.runs, recorded, strict=True):
-                self.sharer.recorded.append(run, own)
-            for run, own in zip(window, recorded, strict=True):
+            for run, own in zip(window, self._record(window.runs), strict=True):
                 if len(own) < run.count or not all(map(self._can_replay, own)):
                     raise _EndError
                 yield run, iter(own)
             has_become_slow = self.sharer.wants_input and not self._calls_max
-            if self._is_full() or self._has_gained_state() or has_become_slow:
+            if self._is_full() or self.sharer.recorded.has_state or has_become_slow:
                 raise _EndError
 
     def _counted(self, run: GroupRun) -> GroupRun:
         self.calls += run.count
         return run
 
-    def _outcomes(self, runs: list[GroupRun]) -> list[Outcome]:
-        outcomes = [outcome for run in runs for outcome in self._earlier.take(run)]
-        self._nbytes += sum(outcome.memory_bytes for outcome in outcomes)
-        if not all(map(self._can_replay, outcomes)):
-            return outcomes
+    def _record(self, runs: list[GroupRun]) -> list[list[Outcome]]:
+        """Make the calls, and return the outcomes for each run."""
+        outcomes, recorded = self._outcomes(runs), []
+        for run in runs:
+            recorded.append([*itertools.islice(outcomes, run.count)])
+            if self.sharer.memory.is_watched and self._has_gained_state():
+                self.sharer.recorded.begin_state(lambda: self._undo() and not self._has_gained_state())
+            self.sharer.recorded.append(run, recorded[-1])
+        next(outcomes, None)  # it ends the sample
+        return recorded
+
+    def _outcomes(self, runs: list[GroupRun]) -> Iterator[Outcome]:
         try:
-            for outcome in self.sharer.call_ahead(runs, len(outcomes), self._is_full):
-                outcomes.append(outcome)
-                self._nbytes += outcome.memory_bytes if self._can_replay(outcome) else math.inf
+            earlier = [outcome for run in runs for outcome in self._earlier.take(run)]
+            self._nbytes += sum(outcome.memory_bytes for outcome in earlier)
+            yield from earlier
+            if all(map(self._can_replay, earlier)):
+                for outcome in self.sharer.call_ahead(runs, len(earlier), self._is_full):
+                    self._nbytes += outcome.memory_bytes if self._can_replay(outcome) else math.inf
+                    yield outcome
         except Exception as error:
             self.error = error
-        return outcomes
 
     def _can_replay(self, outcome: Outcome) -> bool:
         """Return whether the chain can still use an outcome after this has."""
         return not (outcome.remainder or outcome.is_abandoned) and (self._step.skips or outcome.error is None)
 
+    def _state(self) -> tuple[bool, bool]:
+        return self.sharer.memory.state.has_changed(quickly=True), self.sharer.memory.has_drawn()
+
     def _has_gained_state(self) -> bool:
-        return not self._had_state and self.sharer.may_have_state()
+        return self._state() != self._first_state
 
     def _is_full(self) -> bool:
         return self._nbytes >= self._task.block_bytes
@@ -107,7 +118,8 @@ class _Recorder:
     def end(self) -> None:
         """Keep the earlier records that were not reached. A step with too little input must ask again."""
         self.sharer.recorded.entries += self._earlier.entries
-        self.sharer.recorded.has_changed_state = self._has_gained_state()
+        if self.sharer.memory.is_watched and not self._calls_max:  # a slow step sees only the draws of others
+            self.sharer.recorded.has_state |= any(self._first_state)
         self.sharer.wants_input &= self.calls > 1
 
 
@@ -175,6 +187,7 @@ class Rehearsal:
             recorder.end()
             if recorder.error is not None:
                 raise recorder.error
+        recorders[slow[-1]].sharer.check_order(0)
         return table
 
     def _may_cut(self, step: Any) -> bool:

@@ -7,6 +7,7 @@ each back unless a worker has it. It therefore never waits for a worker to becom
 Calls move only while they leave the function's variables unchanged. From the first chunk that changes them, the task
 makes all calls itself, including later ones that were already made. If it has made that chunk ahead of its turn, it
 first undoes the change. Continuing the stream of a global generator that was seeded on loading is such a change too.
+If a change cannot be undone, or other steps may have seen it out of turn, the task raises `OutOfTurnError`.
 """
 
 import bisect
@@ -18,26 +19,23 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from time import perf_counter
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.computation.group_runs import GroupRun
-from zmesh.data._engine.execution.outcomes import Outcome, make_calls
+from zmesh.data._engine.execution.chunks import SAMPLE_S, Chunk, Report, StepMemory
+from zmesh.data._engine.execution.outcomes import Outcome, OutOfTurnError, compacted, make_calls
 from zmesh.data._engine.execution.read_ahead import BARRIER, Window
 from zmesh.data._engine.execution.recorded_calls import RecordedCalls
-from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
-from zmesh.exceptions import ActorError, ConfigError, GetTimeoutError, SerializationError
+from zmesh.data._engine.task_context import TaskContext, record_warning
+from zmesh.exceptions import ActorError, GetTimeoutError, SerializationError
 
-SAMPLE_S = 0.05  # the calls of this much time give an estimate; a chunk is meant to take as long
-OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls are offered again
 # A call is worth moving if it takes longer than this, plus the time for its input and output at this rate.
 CALL_MIN_S, BYTES_PER_S = 0.0005, 10e6
 HALF_LIFE_S = 1.0  # of a sample's weight, in the run time of later calls
-CHECK_SHARE = 0.1  # of a chunk's time
 OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever workers have taken all
 OFFERS_MAX = 2  # for each CPU
 UNREAD_MAX = 1024  # further chunks that have finished, and wait for an earlier one
@@ -49,98 +47,22 @@ LEND_AFTER_S = 5.0
 _local = threading.local()
 
 
-class StepMemory:
-    """What a worker keeps about a step for all of its tasks. It is created before the first call."""
-
-    def __init__(self, *variables: Any) -> None:
-        self.state = internal.FunctionState(*variables)
-        self.first_call_s: float | None = None
-        self.loaded: dict[str, bytes] | None = None  # the seeded generators' states after the first call
-
-    def end_first_call(self) -> None:
-        """Watch what it has loaded. That may have seeded a generator, or drawn a model's initial weights."""
-        if not self.state.has_changed(quickly=True):
-            self.state.watch_new_values()
-        self.loaded = internal.seeded_states()
-
-    @property
-    def extra_s(self) -> float:
-        """How much longer a chunk must take, because the function's large variables are compared after each."""
-        return self.state.check_s / CHECK_SHARE
-
-
-def memories_of(steps: Sequence[Any]) -> dict[int, StepMemory]:
-    """Return a new memory for each step whose calls may move, by its index."""
-    return {
-        index: StepMemory(step.function, step.args, step.kwargs)
-        for index, step in enumerate(steps)
-        if step.may_share_calls
-    }
-
-
-class Chunk(NamedTuple):
-    """Consecutive calls of one step of a chain. Each "group" of `inputs` is the input of one call."""
-
-    step: int
-    inputs: list[GroupRun]
-    task: TaskContext
-
-    def run(self, steps: Sequence[Any], memory: StepMemory, *, is_helper: bool) -> "Report":
-        """Make calls until the chunk ends or overruns, or one fails."""
-        memory.state.extend()
-        step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
-        draws, loaded = internal.Draws(), None
-        unloaded = internal.seeded_states() if memory.loaded is None else None
-        with collect_diagnostics() as diagnostics:
-            for outcome in make_calls(step, self.inputs, self.task):
-                if memory.loaded is None:
-                    memory.end_first_call()
-                    draws = internal.Draws()  # those of the first call are judged by `loaded`
-                    loaded = None if memory.loaded == unloaded else memory.loaded
-                outcomes.append(outcome.portable(step.name) if is_helper else outcome)
-                is_late = perf_counter() > began_s + OVERRUN_S + 2 * memory.extra_s
-                if is_late or outcome.error is not None or outcome.remainder or outcome.is_abandoned:
-                    break
-        seconds, failure = perf_counter() - began_s, None
-        if outcome.error is not None and is_helper:
-            failure = internal.node_info().id
-            if len(outcomes) == 1:
-                report_caught(outcome.error)
-        nbytes = sum(outcome.nbytes for outcome in outcomes)
-        has_changed_state = memory.state.has_changed() or draws.have_happened()
-        if has_changed_state and is_helper:
-            internal.forget_draws()
-        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure, has_changed_state, loaded)
-
-
-class Report(NamedTuple):
-    """The calls that were made of a chunk."""
-
-    outcomes: list[Outcome]
-    seconds: float
-    nbytes: int  # roughly, of their values
-    warnings: list[tuple[str, str]]
-    failure: str | None  # the node, if the last call has failed in a helper
-    has_changed_state: bool
-    loaded: dict[str, bytes] | None  # `StepMemory.loaded`, if the worker's first call was here and has changed it
-
-
 class _Calls:
     """The calls of consecutive runs, numbered from 0."""
 
     def __init__(self, runs: list[GroupRun]) -> None:
-        self._runs = runs
+        self.runs = runs
         *self._starts, self.count = itertools.accumulate((run.count for run in runs), initial=0)
 
     @functools.cached_property
     def input_bytes(self) -> float:
         """The mean size of a call's input."""
-        return sum(size_of(run.table) for run in self._runs) / max(1, self.count)
+        return sum(size_of(run.table) for run in self.runs) / max(1, self.count)
 
     def slice(self, start: int, stop: int) -> list[GroupRun]:
         """Return the inputs of a range of calls."""
         indices = range(bisect.bisect_right(self._starts, start) - 1, bisect.bisect_left(self._starts, stop))
-        return [self._runs[i].slice(max(0, start - self._starts[i]), stop - self._starts[i]) for i in indices]
+        return [self.runs[i].slice(max(0, start - self._starts[i]), stop - self._starts[i]) for i in indices]
 
 
 @dataclass(slots=True, eq=False)
@@ -170,7 +92,7 @@ class Sharer:
         helpers: Callable[[], Any],
         memory: StepMemory,
     ) -> None:
-        self._memory = memory
+        self.memory = memory
         self._steps, self._index, self._task, self._helpers = steps, index, replace(task, recorded=None), helpers
         self.recorded, self.partial_batch = RecordedCalls(steps[index]), list[Any]()
         if stored := (task.recorded or {}).get(index):
@@ -181,6 +103,8 @@ class Sharer:
         self._offers_max = 0
         self._is_off, self._needs_sample = task.calls_max == 1, False
         self._has_run_chunk = False
+        self._output_tables = 0
+        self._first_reordered: int | None = None  # calls of the steps from this one on have overtaken later steps'
         # The current sample. The first call is left out, because it may load a model that helpers would load again.
         self._calls, self._sample_bytes, self._began_s, self._paused_s = -1, 0, 0.0, 0.0
         self._due_s = 0.0
@@ -200,6 +124,7 @@ class Sharer:
         """Pass on the step's output. The time that later steps take does not count."""
         for table in tables:
             self._sample_bytes += 0 if self._is_replaying else size_of(table)
+            self._output_tables += table is not BARRIER
             left_s = perf_counter()
             yield table
             self._skip(perf_counter() - left_s)
@@ -218,12 +143,34 @@ class Sharer:
             if not calls.count or recorded or not self._check_demand(calls):
                 others = self._each(_Calls(calls.slice(len(recorded), calls.count)) if recorded else calls)
                 yield first, itertools.chain((None if one.is_abandoned else one for one in recorded), others)
-                continue
-            window = Window(first, runs, self.window_calls, self._task.block_bytes, self._kept)
-            outcomes = self._each(_Calls(window.runs))
-            for run in window:
-                yield run, itertools.islice(outcomes, run.count)
-            next(outcomes, None)  # it ends the sample
+            else:
+                window = self._read_ahead(first, runs)
+                outcomes = self._each(_Calls(window.runs))
+                for run in window:
+                    yield run, itertools.islice(outcomes, run.count)
+                next(outcomes, None)  # it ends the sample
+            if not self.recorded.entries:
+                self.check_order(0 if recorded else self._first_reordered)
+                self._first_reordered = None
+
+    def _read_ahead(self, first: GroupRun, runs: Iterator[GroupRun]) -> Window:
+        earlier = sharers_of(self._steps[: self._index]).values()
+        tables = sum(sharer._output_tables for sharer in earlier)
+        window = Window(first, runs, self.window_calls, self._task.block_bytes, self._kept)
+        if sum(sharer._output_tables for sharer in earlier) > tables:
+            self._first_reordered = 0
+            self.check_order(0)  # a later step may change the variable back
+        return window
+
+    def check_order(self, first: int | None) -> None:
+        """Fail if a step from `first` to this one shares a changed variable with one that it has overtaken."""
+        if first is None:
+            return
+        sharers = {index: sharer for index, sharer in sharers_of(self._steps).items() if index >= first}
+        changes = {index: sharer.memory.state.changes() for index, sharer in sharers.items() if len(sharers) > 1}
+        for earlier, later in itertools.combinations(changes, 2):
+            if earlier <= self._index <= later and changes[earlier] & changes[later]:
+                raise OutOfTurnError.of(self._steps[earlier])
 
     def call_ahead(self, runs: list[GroupRun], first: int, is_full: Callable[[], bool]) -> Iterator[Outcome]:
         """Yield the outcomes of the calls from number `first` on, up to a fatal error or a change of state.
@@ -259,7 +206,7 @@ class Sharer:
 
     def _may_read_ahead(self) -> bool:
         """Reading ahead changes the order of the calls of different steps, which matters if they share variables."""
-        self._is_off = self._memory.state.has_changed(quickly=True)
+        self._is_off = self.memory.state.has_changed(quickly=True)
         if self._is_off or self._needs_trial:
             return False
         sharers = sharers_of(self._steps)
@@ -269,8 +216,7 @@ class Sharer:
 
     def may_have_state(self) -> bool:
         """Return whether the function's variables have changed, or any step has drawn from a seeded generator."""
-        has_drawn = self._memory.loaded not in (None, internal.seeded_states())
-        return has_drawn or self._memory.state.has_changed(quickly=True)
+        return self.memory.has_drawn() or self.memory.state.has_changed(quickly=True)
 
     @property
     def _needs_trial(self) -> bool:
@@ -287,12 +233,12 @@ class Sharer:
         return int(self._helpers().capacity() or sum(internal.node_cpus().values()))
 
     def _chunk_calls(self) -> int:
-        return max(1, int((SAMPLE_S + self._memory.extra_s) / max(self._call_s, 1e-6)))
+        return max(1, int((SAMPLE_S + self.memory.extra_s) / max(self._call_s, 1e-6)))
 
     def _is_stateless(self) -> bool:
         """Return whether calls have left all variables unchanged. One that is newly watched needs another sample."""
-        self._is_off = self._memory.state.has_changed()
-        self._needs_sample = self._needs_sample or self._memory.state.extend()
+        self._is_off = self.memory.state.has_changed()
+        self._needs_sample = self._needs_sample or self.memory.state.extend()
         return not (self._is_off or self._needs_sample)
 
     def _each(self, calls: _Calls) -> Iterator[Outcome | None]:
@@ -301,7 +247,7 @@ class Sharer:
         while done < count:
             # A helper's first call may take as long as the first in this process did.
             saved_s = (count - done - 1) * self._call_s
-            is_worthwhile = saved_s > max(self._memory.extra_s, (self._memory.first_call_s or 0.0) - self._call_s)
+            is_worthwhile = saved_s > max(self.memory.extra_s, (self.memory.first_call_s or 0.0) - self._call_s)
             if (is_worthwhile or self._needs_trial) and self._may_offer(calls) and self._is_stateless():
                 for outcome in self._share(calls, done):
                     done += 1
@@ -323,9 +269,9 @@ class Sharer:
             if self._calls:
                 self._estimate(now - self._began_s, self._calls)
                 self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
-            elif self._memory.first_call_s is None:
-                self._memory.first_call_s = now - self._began_s
-                self._memory.end_first_call()
+            elif self.memory.first_call_s is None:
+                self.memory.first_call_s = now - self._began_s
+                self.memory.end_first_call()
             self._begin_sample()
 
     def _estimate(self, seconds: float, calls: int) -> None:
@@ -354,6 +300,9 @@ class Sharer:
         """Yield the outcomes from call `first` on, until the end or until the calls are no longer slow."""
         count, offered, offers = calls.count, first, deque[_Offer]()
         self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * self._workers())
+        # A later step gets the rows of a whole table at once, but batches one by one.
+        if self._first_reordered is None and (self._steps[self._index].shares_batches or len(calls.runs) > 1):
+            self._first_reordered = self._index
         try:
             while True:
                 capacity = self._helpers().capacity()
@@ -392,7 +341,7 @@ class Sharer:
 
     def _take_back(self, offers: deque[_Offer]) -> _Offer | None:
         """Return the first offer that no helper has, unless its calls would exceed the limit on concurrency."""
-        for offer in itertools.islice(offers, 1 if self._memory.state.has_iterator else None):
+        for offer in itertools.islice(offers, 1 if self.memory.state.has_iterator else None):
             if offer.ref is not None:
                 if self._helpers().take_back(offer.ref):
                     return offer
@@ -442,19 +391,16 @@ class Sharer:
             del waiting[self._task.calls_max - in_flight :]
         for offer in waiting:
             chunk = self._chunk(calls, offer)
-            inputs = [GroupRun(blocks.compact(run.table), run.places) for run in chunk.inputs]
+            inputs = [*map(compacted, chunk.inputs)]
             offer.ref, _ = self._helpers().submit(chunk._replace(inputs=inputs), self._task)
             self._progressed_s = perf_counter()
 
     def _run_here(self, calls: _Calls, offers: deque[_Offer], offer: _Offer, part: _Offer | None = None) -> Report:
         """Make the calls of an offer, or of a part of it."""
         if any(other.is_final and other.start > offer.start for other in offers):
-            raise ConfigError(
-                f"{self._steps[self._index].name} has changed its variables in a call that ran before earlier ones, "
-                "and that cannot be undone. Pass concurrency=1 to make its calls in order"
-            )
-        undo = None if offer is offers[0] else self._memory.state.prepare_undo()
-        report = self._chunk(calls, part or offer).run(self._steps, self._memory, is_helper=False)
+            raise OutOfTurnError.of(self._steps[self._index])
+        undo = None if offer is offers[0] else self.memory.state.prepare_undo()
+        report = self._chunk(calls, part or offer).run(self._steps, self.memory, is_helper=False)
         offer.is_final = report.has_changed_state and not (undo and undo())
         return report
 
@@ -467,7 +413,7 @@ class Sharer:
             self._is_off = True
             return self._run_here(calls, offers, offer)
         # Unless calls seed the generators again, a helper's first call must end where loading has ended here.
-        if report.loaded not in (None, self._memory.loaded) and internal.seeded_states() == self._memory.loaded:
+        if report.loaded not in (None, self.memory.loaded) and internal.seeded_states() == self.memory.loaded:
             return report._replace(has_changed_state=True)
         if report.has_changed_state or report.failure in (None, internal.node_info().id):
             return report
@@ -529,7 +475,10 @@ def sharers_of(steps: Sequence[Any]) -> dict[int, Sharer]:
 
 def store_recorded(steps: Sequence[Any]) -> dict[int, tuple[Any, int, bool]]:
     """Return `TaskContext.recorded` for the task that resumes the piece."""
-    return {index: stored for index, sharer in sharers_of(steps).items() if (stored := sharer.recorded.store())}
+    sharers = {index: sharer for index, sharer in sharers_of(steps).items() if sharer.recorded.entries}
+    for sharer in sharers.values():
+        sharer.check_order(0)
+    return {index: stored for index, sharer in sharers.items() if (stored := sharer.recorded.store())}
 
 
 def with_outcomes(step: Any, runs: Iterable[GroupRun]) -> Iterator[tuple[GroupRun, Iterator[Outcome | None]]]:

@@ -15,13 +15,15 @@ from zmesh.actor import kill
 from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.chain import TaskResult, count_live_hosts, run_chain
+from zmesh.data._engine.execution.chunks import Chunk, StepMemory, memories_of
 from zmesh.data._engine.execution.dependencies import libraries_of
 from zmesh.data._engine.execution.idle_actors import BorrowedActors, Loan, lend
+from zmesh.data._engine.execution.outcomes import OutOfTurnError
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
 )
-from zmesh.data._engine.execution.shared_calls import Chunk, StepMemory, memories_of, sharing_calls
+from zmesh.data._engine.execution.shared_calls import sharing_calls
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     load_pieces,
@@ -82,9 +84,13 @@ class ChainFunction:
         if self.memories is None:
             self.memories = memories_of(self.steps)
         if isinstance(parts, Chunk):
-            return parts.run(self.steps, self.memories[parts.step], is_helper=True), None
-        with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
-            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
+            return parts.run_without_trace(self.steps, self.memories[parts.step]), None
+        try:
+            with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
+                return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
+        except OutOfTurnError:
+            internal.exit_after_task()
+            raise
 
 
 class TaskPool:

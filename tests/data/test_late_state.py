@@ -1,0 +1,127 @@
+"""A function whose variables first change while calls are being shared gives the result of a run without help.
+
+To try other seeds: `ZMESH_SEEDS=100:400 pytest tests/data/test_late_state.py -m ''`.
+"""
+
+import array
+import itertools
+import os
+import random
+import sys
+import time
+from collections import Counter
+
+import pytest
+
+pytest.importorskip("pyarrow", reason="in the extra `data`")
+
+import zmesh
+from zmesh import data
+from zmesh.data._engine.execution.settings import RunSettings
+from zmesh.data._engine.formats import bundles
+
+pytestmark = pytest.mark.slow
+
+SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:24").split(":")))
+ROWS = 240
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh():
+    with zmesh.init("local", num_cpus=3):
+        yield
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch):
+    """One piece, with a table for every three rows."""
+    monkeypatch.setattr(bundles, "FILES_MAX", 1)
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
+    (tmp_path / "rows").mkdir()
+    for start in range(0, ROWS, 3):
+        (tmp_path / "rows" / f"{start:03}.csv").write_text(f"id\n{start}\n{start + 1}\n{start + 2}")
+    return data.read_csv(tmp_path / "rows", override_num_blocks=1)
+
+
+def in_a_list():
+    seen = []
+    return lambda: seen.append(None) or len(seen)
+
+
+def in_a_global():
+    namespace = {"__name__": "__main__"}
+    exec("count = 0\ndef increase():\n    global count\n    count += 1\n    return count", namespace)
+    return namespace["increase"]
+
+
+def in_an_array():
+    seen = array.array("b")
+    return lambda: seen.append(0) or len(seen)
+
+
+def in_an_iterator():
+    numbers = itertools.count(1)
+    return lambda: next(numbers)
+
+
+def in_a_class():
+    class Counts:
+        calls = 0
+
+    return lambda: setattr(Counts, "calls", Counts.calls + 1) or Counts.calls
+
+
+UNDOABLE, LASTING = [in_a_list, in_a_global], [in_an_array, in_an_iterator, in_a_class]
+
+
+def add_step(dataset, name, batch_size, seconds=0.0, counter=None, first_id=0, log=None):
+    """Add a column. From `first_id` on, it has the numbers from `counter`."""
+
+    def cell(number):
+        time.sleep(seconds)
+        if log:
+            with open(log, "a") as file:
+                file.write(f"{number}\n")
+        return counter() if counter and number >= first_id else 0
+
+    if batch_size is None:
+        return dataset.map(lambda row: row | {name: cell(row["id"])})
+    return dataset.map_batches(lambda batch: batch | {name: [*map(cell, batch["id"])]}, batch_size=batch_size)
+
+
+def ending_a_block(dataset, last_id):
+    return dataset.map(lambda row: row | {"data": bytes(100_000 * (row["id"] == last_id))})
+
+
+def blocks_of(dataset):
+    return [table.drop_columns("data").to_pydict() for table in zmesh.get(dataset.to_arrow_refs())]
+
+
+def serial_blocks_of(dataset):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RunSettings, "may_use_idle_workers", False)
+        return blocks_of(dataset)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_generated_plans_have_their_serial_result(seed, files):
+    rng = random.Random(seed)
+    count, first_id = rng.randint(1, 3), rng.randrange(60, 200)
+    slow, counter = rng.randrange(count), rng.choice(UNDOABLE + LASTING)()
+    counting = rng.sample(range(count), min(count, rng.choice([1, 1, 2])))
+    for number in range(count):
+        own = counter if number in counting else None
+        files = add_step(files, str(number), rng.choice([None, 1, 4]), 0.004 * (number == slow), own, first_id)
+    dataset = ending_a_block(files, rng.choice([-1, first_id - 20, first_id - 2, first_id, first_id + 10]))
+    assert blocks_of(dataset) == serial_blocks_of(dataset)
+
+
+@pytest.mark.parametrize("create", UNDOABLE)
+def test_an_undone_change_repeats_few_calls_and_leaves_the_state_of_other_steps(create, files, tmp_path):
+    numbered = add_step(files, "number", None, counter=in_a_global())
+    counted = add_step(numbered, "count", None, counter=create(), first_id=150, log=tmp_path / "calls")
+    blocks = blocks_of(ending_a_block(add_step(counted, "slow", None, 0.01), 110))
+    assert [number for block in blocks for number in block["number"]] == [*range(1, ROWS + 1)]
+    assert [count for block in blocks for count in block["count"]] == [0] * 149 + [*range(ROWS - 149)]
+    calls = Counter(map(int, (tmp_path / "calls").read_text().split()))
+    assert {number for number in calls if calls[number] > 1} <= {150, 151, 152}
