@@ -1,5 +1,6 @@
 """The two ways to run a chain: `TaskPool` for functions and `ActorPool` for classes. Both have the same methods."""
 
+import gc
 import threading
 import time
 import weakref
@@ -88,9 +89,11 @@ class ChainFunction:
         try:
             with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
                 return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
-        except OutOfTurnError:
-            internal.exit_after_task()
-            raise
+        except OutOfTurnError as error:
+            message = str(error)
+        internal.exit_after_task()
+        gc.collect()  # the frames of the error hold refs, which would keep this worker alive
+        raise OutOfTurnError(message)
 
 
 class TaskPool:
