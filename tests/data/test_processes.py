@@ -428,3 +428,26 @@ def test_the_variables_of_a_function_are_captured_once_for_each_execution():
         for row in rows.iter_rows():
             assert row == {"scale": expected}
             weights["scale"] += 1
+
+
+def test_a_block_that_has_used_the_calls_of_an_earlier_task_is_recomputed(nodes, monkeypatch, tmp_path):  # noqa: F811
+    def grow(row):
+        time.sleep(0.01)
+        host = zmesh.get_runtime_context().get_node_id()
+        return row | {"data": bytes(300_000 * (int(row["text"]) % 40 == 39)), "host": host}
+
+    for _ in range(2):
+        nodes.start()
+    nodes.await_members(nodes.all[0], 2)
+    zmesh.init(nodes.all[0].name)
+    (tmp_path / "rows").mkdir()
+    for number in range(120):
+        (tmp_path / "rows" / f"{number:03}.txt").write_text(str(number))
+    monkeypatch.setattr(zmesh.data.DataContext.get_current(), "target_max_block_size", 200_000)
+    on_second_node = NodeAffinitySchedulingStrategy(nodes.all[1].id, soft=True)
+    files = zmesh.data.read_text(tmp_path / "rows", override_num_blocks=1)
+    refs = files.map(grow, scheduling_strategy=on_second_node).to_arrow_refs()
+    os.kill(nodes.all[1].pid, signal.SIGKILL)
+    tables = zmesh.get(refs)
+    assert [int(text) for table in tables for text in table["text"].to_pylist()] == [*range(120)]
+    assert [set(table["host"].to_pylist()) for table in tables] == [{nodes.all[0].id}] * 3

@@ -26,11 +26,13 @@ import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data._engine.computation.group_runs import GroupRun  # noqa: E402
-from zmesh.data._engine.execution import chunks, recorded_calls, rehearsal, shared_calls  # noqa: E402
-from zmesh.data._engine.execution.outcomes import Outcome  # noqa: E402
+from zmesh.data._engine.execution import chunks, recorded_calls, rehearsal, shared_calls, workers  # noqa: E402
+from zmesh.data._engine.execution.outcomes import Outcome, OutOfTurnError  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 from zmesh.data._engine.formats import bundles  # noqa: E402
+from zmesh.data._engine.report import SourceWarnings  # noqa: E402
 from zmesh.data._engine.steps import BatchStep, RowStep  # noqa: E402
+from zmesh.data._engine.task_context import record_warning  # noqa: E402
 from zmesh.data.expressions import lit  # noqa: E402
 
 SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:72").split(":")))
@@ -513,20 +515,68 @@ def test_changes_of_generators_arrays_and_large_collections_are_undone(create, c
     assert [row["x"] for row in rows.take_all()] == [float(number >= 10 and change(serial)) for number in range(40)]
 
 
+@pytest.fixture
+def exits(monkeypatch):
+    """Has an item for each time that a worker would have exited."""
+    monkeypatch.setattr(workers.internal, "exit_after_task", lambda: exits.append(None))
+    return (exits := [])
+
+
 @pytest.mark.usefixtures("two_cpus", "last_offer_first")
-def test_it_is_an_error_if_it_cannot_be_undone():
+@pytest.mark.parametrize("has_files", [False, True])
+def test_the_task_runs_again_if_it_cannot_be_undone(has_files, exits, tmp_path):
     numbers = array.array("i")
-    rows = data.range(100, override_num_blocks=1).map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row)
-    with pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1"):
-        rows.take_all()
+    rows = small_files(tmp_path / "rows", range(41)) if has_files else data.range(40, override_num_blocks=1)
+    rows = rows.map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row, on_error="skip")
+    assert [row["id"] for row in rows.take_all()] == [*range(40)]
+    assert len(exits) == 1
 
 
-@pytest.mark.usefixtures("two_cpus", "last_offer_first")
-def test_a_rehearsal_does_not_hide_that_error(tmp_path):
-    numbers, files = array.array("i"), small_files(tmp_path / "rows", range(41))
-    rows = files.map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row)
-    with pytest.raises(zmesh.exceptions.ConfigError, match="Pass concurrency=1"):
-        rows.take_all()
+@pytest.mark.usefixtures("two_cpus")
+def test_a_task_runs_again_only_once(exits):
+    def fail(row):
+        raise OutOfTurnError("as from an input that is being recomputed")
+
+    with always_helped(random.Random(0), []), pytest.raises(OutOfTurnError, match="being recomputed"):
+        data.range(1).map(fail).take_all()
+    assert len(exits) == 2
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.parametrize(("is_shared", "batch_size", "runs"), [(True, 1, 2), (False, 1, 1), (True, None, 1)])
+def test_the_task_runs_again_if_reading_ahead_has_overtaken_a_shared_variable(is_shared, batch_size, runs, exits):
+    def noting(events):
+        return lambda rows: events.extend([1] * int(np.max(rows["id"]) == 500)) or rows
+
+    events, rows = [], data.range(600, override_num_blocks=1)
+    rows = rows.map_batches(noting(events), batch_size=1) if batch_size else rows.map(noting(events))
+    with always_helped(random.Random(0), []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda sharer, _: sharer._index == 1
+        assert len(rows.map_batches(dict, batch_size=7).map(noting(events if is_shared else [])).take_all()) == 600
+    assert len(exits) == runs - 1
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+def test_calls_with_state_are_not_repeated_if_their_results_cannot_be_pickled(has_state, two_cpus):
+    recorded = recorded_calls.RecordedCalls(RowStep("map", dict))
+    recorded.append(GroupRun(pa.table({"x": [1]}), range(2)), [Outcome([{"x": threading.Lock()}])])
+    recorded.has_state = has_state
+    with pytest.raises(OutOfTurnError) if has_state else contextlib.nullcontext():
+        assert recorded.store() is None
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_a_warning_from_a_rehearsed_call_reaches_the_driver(monkeypatch, tmp_path):
+    warned = []
+    monkeypatch.setattr(SourceWarnings, "log", lambda _, *warning: warned.append(warning))
+    rows = small_files(tmp_path / "rows", range(41)).map(
+        lambda row: record_warning("name", str(row["id"] // 10)) or row
+    )
+    with always_helped(random.Random(0), moved := []):
+        shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda *_: True
+        rows.materialize()
+    assert moved
+    assert warned == [("name", str(number)) for number in range(4)]
 
 
 @pytest.mark.parametrize(

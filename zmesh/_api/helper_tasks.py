@@ -8,7 +8,7 @@ from zmesh._core.records import QUEUED, StoredBlob
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import task_errors
-from zmesh._wire.messages import PENDING
+from zmesh._wire.messages import ERROR, PENDING
 
 PRIORITY = -1000  # any other task gets a free worker first
 
@@ -89,6 +89,19 @@ def exit_after_task(exits: bool = True) -> None:
     """Set whether this worker takes no task after the running one, as with `max_calls`."""
     session: Any = get_current()
     session.core.is_last_task = exits
+
+
+def ref_by_id(oid: bytes) -> ObjectRef[Any] | None:
+    """Return a ref to an object that has been passed between processes, or None if it has been freed since."""
+    session: Any = get_current()
+    with session.reactor.lock:
+        entry, ticket = session.core.nested.claim_by_id(oid)
+    session.wait([ticket], 1, None)
+    if ticket.status != ERROR:
+        return ObjectRef(entry, session)
+    with session.reactor.turn():
+        session.core.nested.unclaim(entry)
+    return None
 
 
 def unpack_error(packed: bytes) -> BaseException:

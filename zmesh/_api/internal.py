@@ -21,6 +21,7 @@ from zmesh._api.helper_tasks import HelperTasks as HelperTasks
 from zmesh._api.helper_tasks import Promise as Promise
 from zmesh._api.helper_tasks import exit_after_task as exit_after_task
 from zmesh._api.helper_tasks import keeping_cpu as keeping_cpu
+from zmesh._api.helper_tasks import ref_by_id as ref_by_id
 from zmesh._api.helper_tasks import unpack_error as unpack_error
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate

@@ -58,7 +58,7 @@ class TaskResult:
         rest: The row of the piece from which another task must resume, or None if the piece is finished.
         seconds: The duration of the task.
         skipped, warnings, divisions, columns, fallbacks: See `Diagnostics`.
-        recorded: `TaskContext.recorded` for the task that resumes the piece.
+        recorded: `TaskContext.recorded` for the task that resumes the piece, with refs in place of IDs.
     """
 
     blocks: Sequence[Block]

@@ -38,7 +38,8 @@ class TaskContext:
         is_earlier_release: The driver has release 0.2.0, which does not send this field. Its other tasks may run on
             workers of that release, so the output must have the types that those workers produce.
         calls_max: The limit on concurrent calls of a function by the task and its helpers, or 0 for none.
-        recorded: The calls that earlier tasks have made for these rows, by step; see `RecordedCalls.load`.
+        recorded: The calls that earlier tasks have made for these rows, by step; see `RecordedCalls.load`. A ref in
+            place of their ID would make lineage reconstruction depend on them.
     """
 
     number: int = 0
@@ -55,7 +56,7 @@ class TaskContext:
     share: int = 0
     is_earlier_release: bool = True
     calls_max: int = 0
-    recorded: dict[int, tuple[Any, int, bool]] | None = None
+    recorded: dict[int, tuple[bytes, int, bool]] | None = None
 
 
 class FileStart(NamedTuple):

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.execution.outcomes import ABANDONED, Outcome, OutOfTurnError, compacted
 from zmesh.exceptions import MeshError
@@ -81,7 +82,7 @@ class RecordedCalls:
         return sum(run.count for run, _ in self.entries)
 
     def store(self) -> tuple[Any, int, bool] | None:
-        """Return the arguments of `load` for the next task. None means that it must make all calls itself."""
+        """Return the arguments of `load` for the next task, with a ref for its ID. None means that it has none."""
         if self._undo is not None:  # the next task may have other inputs, and could not undo anything
             self._discard_state()
         if self._ref is None and self.entries:
@@ -94,8 +95,10 @@ class RecordedCalls:
                     raise OutOfTurnError.of(self._step) from None
         return None if self._ref is None else (self._ref, self._count(), self.has_state)
 
-    def load(self, ref: Any, count: int, has_state: bool) -> None:
-        """Begin with the last `count` calls of stored entries."""
+    def load(self, oid: bytes, count: int, has_state: bool) -> None:
+        """Begin with the last `count` calls of stored entries. They are gone if a lost block is being recomputed."""
+        if (ref := internal.ref_by_id(oid)) is None:
+            return
         with suppress(MeshError):  # their host has died
             self.entries, self._ref, self.has_state = deque(api.get(ref)), ref, has_state
             used = self._count() - count

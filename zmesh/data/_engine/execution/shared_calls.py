@@ -474,7 +474,7 @@ def sharers_of(steps: Sequence[Any]) -> dict[int, Sharer]:
 
 
 def store_recorded(steps: Sequence[Any]) -> dict[int, tuple[Any, int, bool]]:
-    """Return `TaskContext.recorded` for the task that resumes the piece."""
+    """Return `TaskResult.recorded`."""
     sharers = {index: sharer for index, sharer in sharers_of(steps).items() if sharer.recorded.entries}
     for sharer in sharers.values():
         sharer.check_order(0)
