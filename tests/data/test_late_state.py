@@ -4,6 +4,7 @@ To try other seeds: `ZMESH_SEEDS=100:400 pytest tests/data/test_late_state.py -m
 """
 
 import array
+import functools
 import itertools
 import os
 import random
@@ -13,6 +14,8 @@ from collections import Counter
 import pytest
 
 pytest.importorskip("pyarrow", reason="in the extra `data`")
+
+import numpy as np
 
 import zmesh
 from zmesh import data
@@ -70,7 +73,12 @@ def in_a_class():
     return lambda: setattr(Counts, "calls", Counts.calls + 1) or Counts.calls
 
 
-UNDOABLE, LASTING = [in_a_list, in_a_global], [in_an_array, in_an_iterator, in_a_class]
+def behind_a_cache():
+    numbers = itertools.count(1)
+    return functools.lru_cache(maxsize=0)(lambda: next(numbers))
+
+
+UNDOABLE, LASTING = [in_a_list, in_a_global, in_a_class], [in_an_array, in_an_iterator, behind_a_cache]
 
 
 def add_step(dataset, name, batch_size, seconds=0.0, counter=None, first_id=0, log=None):
@@ -99,6 +107,15 @@ def blocks_of(dataset):
     return [table.drop_columns(["data", "pid"]).to_pydict() for table in tables], len(pids) > 1
 
 
+def blocks_of_one_worker(dataset, log):
+    for _ in range(5):
+        log.write_text("")
+        blocks, has_moved = blocks_of(dataset.map(lambda row, _: row, fn_args=[os.urandom(8)]))  # with fresh state
+        if not has_moved:
+            return blocks
+    pytest.fail("the second block was always computed by another worker")
+
+
 def counted_from_one(block):
     counts = {name: cells for name, cells in block.items() if name != "id"}
     offset = min((count for cells in counts.values() for count in cells if count), default=1) - 1
@@ -121,20 +138,61 @@ def test_generated_plans_have_their_serial_result(seed, files):
         own = counter if number in counting else None
         files = add_step(files, str(number), rng.choice([None, 1, 4]), 0.004 * (number == slow), own, first_id)
     dataset = ending_a_block(files, rng.choice([-1, first_id - 20, first_id - 2, first_id, first_id + 10]))
-    (blocks, has_moved), expected = blocks_of(dataset), serial_blocks_of(dataset)
-    assert blocks == expected or (has_moved and blocks == [*map(counted_from_one, expected)])
+    expected = serial_blocks_of(dataset)
+    for blocks, has_moved in map(blocks_of, [dataset] * 3):
+        if blocks == expected or (has_moved and blocks == [*map(counted_from_one, expected)]):
+            return
+        assert has_moved, (blocks, expected)  # the new worker may have got calls that the old one has counted
+    pytest.fail(f"{blocks} != {expected}")
 
 
 @pytest.mark.parametrize("create", UNDOABLE)
-def test_an_undone_change_repeats_few_calls_and_leaves_the_state_of_other_steps(create, files, tmp_path):
+@pytest.mark.parametrize("batch_size", [None, 3])
+def test_a_change_beyond_a_block_repeats_few_calls_and_keeps_the_state_of_other_steps(
+    create, batch_size, files, tmp_path
+):
     numbered = add_step(files, "number", None, counter=in_a_global())
-    counted = add_step(numbered, "count", None, counter=create(), first_id=150, log=tmp_path / "calls")
-    for _ in range(5):
-        (tmp_path / "calls").write_text("")
-        blocks, has_moved = blocks_of(ending_a_block(add_step(counted, "slow", None, 0.01), 110))
-        if not has_moved:
-            break
+    counted = add_step(numbered, "count", batch_size, counter=create(), first_id=150, log=tmp_path / "calls")
+    blocks = blocks_of_one_worker(ending_a_block(add_step(counted, "slow", None, 0.01), 110), tmp_path / "calls")
     assert [number for block in blocks for number in block["number"]] == [*range(1, ROWS + 1)]
     assert [count for block in blocks for count in block["count"]] == [0] * 149 + [*range(ROWS - 149)]
     calls = Counter(map(int, (tmp_path / "calls").read_text().split()))
-    assert {number for number in calls if calls[number] > 1} <= {150, 151, 152}
+    assert {number for number in calls if calls[number] > 1} <= ({150, 151, 152} if batch_size else set())
+
+
+@pytest.mark.parametrize("last_id", [70, 100, 160])
+def test_a_variable_that_returns_to_its_first_value_is_not_undone(last_id, files, tmp_path):
+    def next_shard():
+        state["shard"] = (state["shard"] + 1) % 16
+        return state["shard"]
+
+    state = {"shard": 0}
+    sharded = add_step(files, "shard", None, counter=next_shard)
+    blocks = blocks_of_one_worker(ending_a_block(add_step(sharded, "slow", None, 0.006), last_id), tmp_path / "calls")
+    assert [shard for block in blocks for shard in block["shard"]] == [number % 16 for number in range(1, ROWS + 1)]
+
+
+def test_a_call_that_has_failed_only_because_it_ran_out_of_turn_is_repeated():
+    def slow(batch):
+        time.sleep(0.01)
+        return batch | {"value": [known["key"] if batch["id"][0] >= 102 else 0]}
+
+    def learn(batch):
+        known.update({"key": 7} if batch["id"][0] == 100 else {})
+        return batch
+
+    known = {}
+    rows = data.range(200, override_num_blocks=1).map_batches(slow, batch_size=1).map_batches(learn, batch_size=1)
+    assert [row["value"] for row in rows.take_all()] == [0] * 102 + [7] * 98
+
+
+def test_a_helper_whose_own_task_has_changed_a_large_array_stays():
+    def count(row):
+        counts[0] += row["id"] < 200
+        time.sleep(0.005 if row["id"] < 200 else 0.03)
+        return {"pid": os.getpid()}
+
+    counts = np.zeros(20_000)
+    pids = {row["pid"] for row in data.range(300, override_num_blocks=3).map(count).take_all()}
+    for pid in pids:
+        os.kill(pid, 0)

@@ -8,7 +8,7 @@ from zmesh._core.records import QUEUED, StoredBlob
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import task_errors
-from zmesh._wire.messages import ERROR, PENDING
+from zmesh._wire.messages import PENDING
 
 PRIORITY = -1000  # any other task gets a free worker first
 
@@ -94,14 +94,8 @@ def exit_after_task(exits: bool = True) -> None:
 def ref_by_id(oid: bytes) -> ObjectRef[Any] | None:
     """Return a ref to an object that has been passed between processes, or None if it has been freed since."""
     session: Any = get_current()
-    with session.reactor.lock:
-        entry, ticket = session.core.nested.claim_by_id(oid)
-    session.wait([ticket], 1, None)
-    if ticket.status != ERROR:
-        return ObjectRef(entry, session)
-    with session.reactor.turn():
-        session.core.nested.unclaim(entry)
-    return None
+    entry = session.actors.claim(oid)
+    return None if entry is None else ObjectRef(entry, session)
 
 
 def unpack_error(packed: bytes) -> BaseException:

@@ -77,12 +77,12 @@ def test_a_change_of_the_variables_is_detected(source, namespace):
 
 
 @pytest.mark.parametrize("source", CHANGING)
-def test_a_change_is_undone_unless_it_is_in_a_class_a_compiled_method_or_a_large_nested_collection(source, namespace):
+def test_a_change_is_undone_unless_it_is_in_a_compiled_method_or_a_large_nested_collection(source, namespace):
     state = FunctionState(namespace["f"])
     state.extend()
     undo = state.prepare_undo()
     namespace["f"]()
-    is_lasting = re.search(r"cls\.n|Random\(|(bins|locks) =", source)
+    is_lasting = re.search(r"Random\(|(bins|locks) =", source)
     assert undo() == (not is_lasting) == (not state.has_changed())
 
 
@@ -102,6 +102,26 @@ def test_what_the_first_call_creates_is_watched(source, namespace):
     assert state.extend()
     namespace["f"]()
     assert state.has_changed()
+
+
+@pytest.mark.parametrize("source", ["keys = []\nf = functools.cache(lambda key: keys.append(key))"])
+def test_the_variables_of_a_cached_function_are_watched_after_loading(namespace):
+    state = FunctionState(namespace["f"])
+    namespace["f"]("model")
+    state.watch_cached_functions()
+    namespace["f"]("model")
+    assert not state.has_changed()
+    namespace["f"]("other")
+    assert state.has_changed()
+
+
+@pytest.mark.parametrize("source", ["own = other = 0\ndef f():\n global own\n own += 1"])
+def test_undoing_leaves_the_other_variables_of_a_module(namespace):
+    undo = FunctionState(namespace["f"]).prepare_undo()
+    namespace["f"]()
+    namespace["other"] = 5
+    assert undo()
+    assert (namespace["own"], namespace["other"]) == (0, 5)
 
 
 @pytest.mark.parametrize(

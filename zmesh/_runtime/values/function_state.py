@@ -5,7 +5,7 @@ classes and modules that it refers to. Small values are compared by their pickle
 collections. Of any other value, only the length and the program's own parts are compared, because models and tokenizers
 fill caches. A variable may come to hold a large or unpicklable object that is no array or collection: a model or a
 connection that is created on first use is not state. Nor is a new entry of a `functools.cache`, but its first ones are
-variables.
+variables, and so are those of its function after `watch_cached_functions`.
 """
 
 import functools
@@ -44,6 +44,7 @@ class FunctionState:
         self._visited: dict[int, Any] = {}
         self._collections: list[Any] = []  # not yet watched
         self._caches: list[Any] = []  # the program's cached functions that have no entry yet
+        self._cached_functions: list[Any] = []  # not yet watched
         self._imports: dict[str, set[str]] = {}  # {a module that a function may import: the names that it may use}
         self._watch([*_items(values)])
         self._generators = seeded_generators.states()
@@ -62,6 +63,7 @@ class FunctionState:
                         self._note_imports(holder)
                     elif type(holder) is CachedFunction and is_user_module(holder.__module__):
                         self._caches.append(holder)
+                        self._cached_functions.append(holder.__wrapped__)
 
     def _note_imports(self, function: types.FunctionType) -> None:
         names, package = _names_in(function.__code__), function.__globals__.get("__package__")
@@ -81,6 +83,11 @@ class FunctionState:
         self._watch([*pending, *(get for variable in self._variables for get in variable.new_parts())])
         if filled or has_grown or len(self._variables) > count:
             seeded_generators.note_seeding(self._generators)
+
+    def watch_cached_functions(self) -> None:
+        """Also watch the variables of cached functions. What a loader has changed so far is not state."""
+        while self._cached_functions:
+            self._watch([*_items([self._cached_functions.pop()])])
 
     def extend(self) -> bool:
         """Like `watch_new_values`, and also watch large collections. Return whether any are new."""
@@ -108,8 +115,8 @@ class FunctionState:
         """Return a function that undoes later changes of the variables, and returns whether that has undone all."""
         had_changed = self.has_changed(quickly=True)
         small = (variable.value for variable in self._variables if variable.record is not None)
-        holders = {id(variable.holder): variable.holder for variable in self._variables if not variable.is_global}
-        names = [(variable.holder, variable.name) for variable in self._variables if variable.is_global]
+        holders = {id(variable.holder): variable.holder for variable in self._variables if not variable.is_named}
+        names = [(variable.holder, variable.name) for variable in self._variables if variable.is_named]
         saved = SavedContents([*holders.values(), *(value for value, _ in self._large)], small, names)
         generators = seeded_generators.states() if with_generators else {}
 
@@ -138,8 +145,9 @@ class _Variable:
         return self._get.args[-1]
 
     @property
-    def is_global(self) -> bool:
-        return type(self.holder) is dict and "__builtins__" in self.holder
+    def is_named(self) -> bool:
+        """Whether it belongs to a module or class."""
+        return isinstance(self.holder, type) or (type(self.holder) is dict and "__builtins__" in self.holder)
 
     @property
     def key(self) -> tuple[int, int]:
@@ -225,6 +233,10 @@ def _item_at(values: list[Any] | tuple[Any, ...], index: int) -> Any:
     return values[index] if index < len(values) else None
 
 
+def _class_attribute(cls: type[Any], name: str) -> Any:
+    return vars(cls).get(name)
+
+
 def _variables_of(holder: Any) -> Iterator[Getter]:
     """Yield the variables of a function or class, or the parts of a large value."""
     if isinstance(holder, types.FunctionType):
@@ -232,7 +244,7 @@ def _variables_of(holder: Any) -> Iterator[Getter]:
     elif isinstance(holder, type):
         if is_user_module(holder.__module__):
             names = [name for name, value in vars(holder).items() if name[:2] != "__" or callable(value)]
-            yield from (functools.partial(vars(holder).get, name) for name in names)
+            yield from (functools.partial(_class_attribute, holder, name) for name in names)
             yield from _items(holder.__bases__)
     elif isinstance(holder, types.MethodType):
         yield from _items((holder.__self__, holder.__func__))

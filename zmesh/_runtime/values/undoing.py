@@ -21,12 +21,10 @@ class SavedContents:
         containers: These are saved alone.
         values: These are saved with all that they contain, including the attributes of instances of the program's
             classes. The objects of a library may lead to state that other threads use.
-        names: Pairs of a module's namespace and a name. The module's other variables may change meanwhile.
+        names: Pairs of a class or a module's namespace, and a name. Its other variables may change meanwhile.
     """
 
-    def __init__(
-        self, containers: Iterable[Any], values: Iterable[Any], names: Iterable[tuple[dict[str, Any], str]]
-    ) -> None:
+    def __init__(self, containers: Iterable[Any], values: Iterable[Any], names: Iterable[tuple[Any, str]]) -> None:
         self._saved: dict[int, tuple[Any, list[Any]]] = {}  # by id
         pending = [*values]
         while pending:
@@ -48,7 +46,10 @@ class SavedContents:
                 _replace_contents(container, contents)
 
 
-def _name_setter(namespace: dict[str, Any], name: str) -> Callable[[], object]:
+def _name_setter(namespace: Any, name: str) -> Callable[[], object]:
+    if isinstance(namespace, type):
+        value = vars(namespace).get(name)
+        return lambda: vars(namespace).get(name) is value or type.__setattr__(namespace, name, value)
     if name in namespace:
         return functools.partial(operator.setitem, namespace, name, namespace[name])
     return functools.partial(namespace.pop, name, None)

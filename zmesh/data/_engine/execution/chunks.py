@@ -1,6 +1,6 @@
 """Makes a chunk of a function's calls, in its task or in a helper, and watches whether they change its variables."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ class StepMemory:
 
     def __init__(self, *variables: Any) -> None:
         self.state, self.is_watched = internal.FunctionState(*variables), bool(variables)
+        self.undo: Callable[[], bool] | None = None  # a helper keeps it until the worker runs a task of its own
         self.first_call_s: float | None = None
         self.loaded: dict[str, bytes] | None = None  # the seeded generators' states after the first call
 
@@ -27,7 +28,8 @@ class StepMemory:
         """Watch what it has loaded. That may have seeded a generator, or drawn a model's initial weights."""
         if not self.state.has_changed(quickly=True):
             self.state.watch_new_values()
-        self.loaded = internal.seeded_states()
+            self.state.watch_cached_functions()
+        self.loaded, self.undo = internal.seeded_states(), None
 
     def has_drawn(self) -> bool:
         """Return whether any step has drawn from a seeded generator since the first call."""
@@ -57,10 +59,11 @@ class Chunk(NamedTuple):
 
     def run_without_trace(self, steps: Sequence[Any], memory: StepMemory) -> "Report":
         """Run in a helper, and leave its variables as they were: it may get the same rows again, in a task."""
-        if memory.state.has_changed(quickly=True):  # by its own tasks
+        if memory.state.has_changed(quickly=memory.undo is not None):  # by its own tasks
             return Report([ABANDONED], 0.0, 0, [], None, True, None)
-        memory.state.extend()
-        undo, has_changed_state = memory.state.prepare_undo(), True
+        if memory.state.extend() or memory.undo is None:
+            memory.undo = memory.state.prepare_undo(with_generators=False)
+        undo, has_changed_state = memory.undo, True
         internal.exit_after_task()  # in advance, because a cancellation may interrupt any line
         try:
             report = self.run(steps, memory, is_helper=True)

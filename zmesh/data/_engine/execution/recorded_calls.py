@@ -15,13 +15,16 @@ from zmesh.exceptions import MeshError
 class RecordedCalls:
     """A step's next calls, in order.
 
+    Args:
+        may_shift: The end of a block may change the batches of this step or an earlier one.
+
     Attributes:
         entries: The inputs of consecutive calls, each with their outcomes.
         has_state: These calls may have changed the function's variables, so none is repeated unless that is undone.
     """
 
-    def __init__(self, step: Any) -> None:
-        self._step = step
+    def __init__(self, step: Any, *, may_shift: bool = False) -> None:
+        self._step, self._may_shift = step, may_shift
         self.entries = deque[tuple[GroupRun, Sequence[Outcome]]]()
         self.has_state = False
         self._undo: Callable[[], bool] | None = None
@@ -83,7 +86,7 @@ class RecordedCalls:
 
     def store(self) -> tuple[Any, int, bool] | None:
         """Return the arguments of `load` for the next task, with a ref for its ID. None means that it has none."""
-        if self._undo is not None:  # the next task may have other inputs, and could not undo anything
+        if self._undo is not None and self._may_shift:  # the next task could not undo anything
             self._discard_state()
         if self._ref is None and self.entries:
             name = self._step.name
@@ -92,7 +95,7 @@ class RecordedCalls:
                 self._ref = api.put(entries)
             except MeshError:  # the function returns something that can be converted, but not pickled
                 if self.has_state:
-                    raise OutOfTurnError.of(self._step) from None
+                    self._discard_state()
         return None if self._ref is None else (self._ref, self._count(), self.has_state)
 
     def load(self, oid: bytes, count: int, has_state: bool) -> None:

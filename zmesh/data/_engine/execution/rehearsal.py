@@ -6,7 +6,7 @@ tables through the steps on the side, and records the outcome of each call. The 
 recorded outcome where its input is the same. Its output thus cannot depend on the rehearsal.
 
 If the block ends among those tables after all, the task that resumes the piece gets the unused outcomes. Calls that
-were the first to change a function's variables are undone instead, because their input may change.
+were the first to change a function's variables are undone instead, if batches may shift.
 """
 
 import itertools
@@ -52,9 +52,9 @@ class _Recorder:
         error: An error of the sharer. The chain would not get it again, unlike one of a step.
     """
 
-    def __init__(self, step: Any, sharer: Sharer, task: TaskContext) -> None:
+    def __init__(self, step: Any, sharer: Sharer, task: TaskContext, *, may_shift: bool) -> None:
         self.sharer, self._step, self._task = sharer, step, task
-        self._earlier, sharer.recorded = sharer.recorded, RecordedCalls(step)
+        self._earlier, sharer.recorded = sharer.recorded, RecordedCalls(step, may_shift=may_shift)
         self._calls_max = math.inf if sharer.wants_input else 0  # in one window
         self._first_state = self._state()
         self._undo = sharer.memory.state.prepare_undo(with_generators=False)
@@ -83,8 +83,9 @@ class _Recorder:
         """Make the calls, and return the outcomes for each run."""
         outcomes, recorded = self._outcomes(runs), []
         for run in runs:
+            local_calls = self.sharer.local_calls
             recorded.append([*itertools.islice(outcomes, run.count)])
-            if self.sharer.memory.is_watched and self._has_gained_state():
+            if self.sharer.local_calls > local_calls and self.sharer.memory.is_watched and self._has_gained_state():
                 self.sharer.recorded.begin_state(lambda: self._undo() and not self._has_gained_state())
             self.sharer.recorded.append(run, recorded[-1])
         next(outcomes, None)  # it ends the sample
@@ -110,7 +111,7 @@ class _Recorder:
         return self.sharer.memory.state.has_changed(quickly=True), self.sharer.memory.has_drawn()
 
     def _has_gained_state(self) -> bool:
-        return self._state() != self._first_state
+        return any(now and not before for now, before in zip(self._state(), self._first_state, strict=True))
 
     def _is_full(self) -> bool:
         return self._nbytes >= self._task.block_bytes
@@ -168,7 +169,8 @@ class Rehearsal:
             return table
         table = self._kept(table)
         recorders = {
-            number: _Recorder(steps[number], sharer, self._task) for number, sharer in sharers_of(steps).items()
+            number: _Recorder(steps[number], sharer, self._task, may_shift=any(map(self._may_cut, steps[: number + 1])))
+            for number, sharer in sharers_of(steps).items()
         }
         up_to_first_slow = [recorder for number, recorder in recorders.items() if number <= slow[0]]
         stream = self._feed(table, up_to_first_slow, rows_max, table_rows_max)
@@ -187,7 +189,7 @@ class Rehearsal:
             recorder.end()
             if recorder.error is not None:
                 raise recorder.error
-        recorders[slow[-1]].sharer.check_order(0)
+        recorders[slow[-1]].sharer.check_order()
         return table
 
     def _may_cut(self, step: Any) -> bool:

@@ -82,6 +82,7 @@ class Sharer:
         recorded: The calls that a rehearsal has made ahead of their turn.
         partial_batch: The step's input rows that wait for a batch to fill.
         wants_input: Helpers could take over calls for further input.
+        local_calls: A number that grows whenever this has made calls ahead of their turn in this process.
     """
 
     def __init__(
@@ -92,7 +93,7 @@ class Sharer:
         helpers: Callable[[], Any],
         memory: StepMemory,
     ) -> None:
-        self.memory = memory
+        self.memory, memory.undo = memory, None
         self._steps, self._index, self._task, self._helpers = steps, index, replace(task, recorded=None), helpers
         self.recorded, self.partial_batch = RecordedCalls(steps[index]), list[Any]()
         if stored := (task.recorded or {}).get(index):
@@ -103,7 +104,7 @@ class Sharer:
         self._offers_max = 0
         self._is_off, self._needs_sample = task.calls_max == 1, False
         self._has_run_chunk = False
-        self._output_tables = 0
+        self._output_tables = self.local_calls = 0
         self._first_reordered: int | None = None  # calls of the steps from this one on have overtaken later steps'
         # The current sample. The first call is left out, because it may load a model that helpers would load again.
         self._calls, self._sample_bytes, self._began_s, self._paused_s = -1, 0, 0.0, 0.0
@@ -140,6 +141,7 @@ class Sharer:
             calls = _Calls([] if first is BARRIER else [first])
             recorded = self.recorded.take(first) if calls.count else []
             self._is_replaying = bool(recorded)
+            self._first_reordered = 0 if recorded else self._first_reordered
             if not calls.count or recorded or not self._check_demand(calls):
                 others = self._each(_Calls(calls.slice(len(recorded), calls.count)) if recorded else calls)
                 yield first, itertools.chain((None if one.is_abandoned else one for one in recorded), others)
@@ -150,7 +152,7 @@ class Sharer:
                     yield run, itertools.islice(outcomes, run.count)
                 next(outcomes, None)  # it ends the sample
             if not self.recorded.entries:
-                self.check_order(0 if recorded else self._first_reordered)
+                self.check_order()
                 self._first_reordered = None
 
     def _read_ahead(self, first: GroupRun, runs: Iterator[GroupRun]) -> Window:
@@ -159,12 +161,12 @@ class Sharer:
         window = Window(first, runs, self.window_calls, self._task.block_bytes, self._kept)
         if sum(sharer._output_tables for sharer in earlier) > tables:
             self._first_reordered = 0
-            self.check_order(0)  # a later step may change the variable back
+            self.check_order()  # a later step may change the variable back
         return window
 
-    def check_order(self, first: int | None) -> None:
-        """Fail if a step from `first` to this one shares a changed variable with one that it has overtaken."""
-        if first is None:
+    def check_order(self) -> None:
+        """Fail if two steps whose calls this has reordered share a variable that has changed."""
+        if (first := self._first_reordered) is None:
             return
         sharers = {index: sharer for index, sharer in sharers_of(self._steps).items() if index >= first}
         changes = {index: sharer.memory.state.changes() for index, sharer in sharers.items() if len(sharers) > 1}
@@ -179,7 +181,7 @@ class Sharer:
             is_full: Returns whether to stop. The chunks on offer are still finished, so that no call is made in vain.
         """
         all_calls, step, own, was_off = _Calls(runs), self._steps[self._index], None, self._is_off
-        calls = _Calls(all_calls.slice(first, all_calls.count))
+        calls, self._first_reordered = _Calls(all_calls.slice(first, all_calls.count)), 0
         for number, outcome in enumerate(self._each(calls)):
             if outcome is not None:
                 own = None
@@ -188,6 +190,7 @@ class Sharer:
             else:
                 own = own or make_calls(step, calls.slice(number, calls.count), self._task)
                 outcome = next(own)
+                self.local_calls += 1
                 self._sample_bytes += outcome.nbytes
             yield outcome
             if self._is_fatal(outcome):
@@ -401,6 +404,7 @@ class Sharer:
             raise OutOfTurnError.of(self._steps[self._index])
         undo = None if offer is offers[0] else self.memory.state.prepare_undo()
         report = self._chunk(calls, part or offer).run(self._steps, self.memory, is_helper=False)
+        self.local_calls += 1
         offer.is_final = report.has_changed_state and not (undo and undo())
         return report
 
@@ -458,6 +462,10 @@ def sharing_calls(
     _local.sharers = {id(steps[index]): Sharer(steps, index, task, helpers, memories[index]) for index in memories}
     try:
         yield
+    except Exception:
+        for sharer in sharers_of(steps).values():  # a call out of turn may have failed only because of that
+            sharer.check_order()
+        raise
     finally:
         _local.sharers = outer
 
@@ -477,7 +485,7 @@ def store_recorded(steps: Sequence[Any]) -> dict[int, tuple[Any, int, bool]]:
     """Return `TaskResult.recorded`."""
     sharers = {index: sharer for index, sharer in sharers_of(steps).items() if sharer.recorded.entries}
     for sharer in sharers.values():
-        sharer.check_order(0)
+        sharer.check_order()
     return {index: stored for index, sharer in sharers.items() if (stored := sharer.recorded.store())}
 
 
