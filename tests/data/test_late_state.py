@@ -19,6 +19,7 @@ import numpy as np
 
 import zmesh
 from zmesh import data
+from zmesh._api import internal
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import bundles
 
@@ -196,3 +197,17 @@ def test_a_helper_whose_own_task_has_changed_a_large_array_stays():
     pids = {row["pid"] for row in data.range(300, override_num_blocks=3).map(count).take_all()}
     for pid in pids:
         os.kill(pid, 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"scheduling_strategy": "SPREAD"}])
+def test_a_second_run_is_in_another_worker_and_uses_no_retry(options, tmp_path):
+    @zmesh.remote(max_retries=0, **options)
+    def run(numbers):
+        with open(tmp_path / "runs", "a") as file:
+            print(os.getpid(), file=file)
+        return sum(numbers) if internal.is_second_run() else internal.request_second_run()
+
+    assert zmesh.get([run.remote(zmesh.put(np.ones(100_000))) for _ in range(2)]) == [100_000] * 2
+    pids = Counter((tmp_path / "runs").read_text().split())
+    assert pids.total() == 4
+    assert len(pids) >= 3

@@ -451,3 +451,24 @@ def test_a_block_that_has_used_the_calls_of_an_earlier_task_is_recomputed(nodes,
     tables = zmesh.get(refs)
     assert [int(text) for table in tables for text in table["text"].to_pylist()] == [*range(120)]
     assert [set(table["host"].to_pylist()) for table in tables] == [{nodes.all[0].id}] * 3
+
+
+def test_a_lost_block_is_recomputed_although_its_calls_first_run_out_of_turn(nodes, tmp_path):  # noqa: F811
+    def slow(batch):
+        time.sleep(0.01 * (tmp_path / "is lost").exists())
+        return batch | {"known": [len(known)], "data": [bytes(2000)]}
+
+    def learn(batch):
+        known.extend(batch["id"][batch["id"] == 100])
+        return batch
+
+    for _ in range(2):
+        nodes.start()
+    nodes.await_members(nodes.all[0], 2)
+    zmesh.init(nodes.all[0].name)
+    known, options = [], {"scheduling_strategy": NodeAffinitySchedulingStrategy(nodes.all[1].id, soft=True)}
+    rows = zmesh.data.range(200, override_num_blocks=1).map_batches(slow, batch_size=1, **options)
+    (ref,) = rows.map_batches(learn, batch_size=1, **options).to_arrow_refs()
+    (tmp_path / "is lost").touch()
+    os.kill(nodes.all[1].pid, signal.SIGKILL)
+    assert zmesh.get(ref)["known"].to_pylist() == [0] * 101 + [1] * 99

@@ -26,7 +26,7 @@ import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data._engine.computation.group_runs import GroupRun  # noqa: E402
-from zmesh.data._engine.execution import chunks, recorded_calls, rehearsal, shared_calls, workers  # noqa: E402
+from zmesh.data._engine.execution import chunks, recorded_calls, rehearsal, shared_calls  # noqa: E402
 from zmesh.data._engine.execution.outcomes import Outcome, OutOfTurnError  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 from zmesh.data._engine.formats import bundles  # noqa: E402
@@ -123,7 +123,12 @@ def always_helped(rng, moved):
         create(sharer, steps, index, task, lambda: Helpers(steps), memory)
         sharer._call_s = 1e-4
 
+    def request_second_run():
+        raise RuntimeError("the task has asked for a second run")
+
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shared_calls.internal, "request_second_run", request_second_run)
+        patch.setattr(shared_calls.internal, "is_second_run", lambda: False)
         patch.setattr(shared_calls.internal, "keeping_cpu", contextlib.nullcontext)
         patch.setattr(shared_calls, "WINDOW_CHUNKS", rng.choice([2, 1000]))
         patch.setattr(rehearsal, "MARGIN", margin := rng.choice([0.01, 1, 8]))
@@ -515,45 +520,31 @@ def test_changes_of_generators_arrays_and_large_collections_are_undone(create, c
     assert [row["x"] for row in rows.take_all()] == [float(number >= 10 and change(serial)) for number in range(40)]
 
 
-@pytest.fixture
-def exits(monkeypatch):
-    """Has an item for each time that a worker would have exited."""
-    monkeypatch.setattr(workers.internal, "exit_after_task", lambda: exits.append(None))
-    return (exits := [])
+def second_run():
+    """Expect a task to ask for one, which only a worker process can get."""
+    return pytest.raises(RuntimeError, match="a second run")
 
 
 @pytest.mark.usefixtures("two_cpus", "last_offer_first")
 @pytest.mark.parametrize("has_files", [False, True])
-def test_the_task_runs_again_if_it_cannot_be_undone(has_files, exits, tmp_path):
+def test_the_task_runs_again_if_it_cannot_be_undone(has_files, tmp_path):
     numbers = array.array("i")
     rows = small_files(tmp_path / "rows", range(41)) if has_files else data.range(40, override_num_blocks=1)
-    rows = rows.map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row, on_error="skip")
-    assert [row["id"] for row in rows.take_all()] == [*range(40)]
-    assert len(exits) == 1
+    with second_run():
+        rows.map(lambda row: numbers.extend([1] * (row["id"] >= 10)) or row, on_error="skip").take_all()
 
 
 @pytest.mark.usefixtures("two_cpus")
-def test_a_task_runs_again_only_once(exits):
-    def fail(row):
-        raise OutOfTurnError("as from an input that is being recomputed")
-
-    with always_helped(random.Random(0), []), pytest.raises(OutOfTurnError, match="being recomputed"):
-        data.range(1).map(fail).take_all()
-    assert len(exits) == 2
-
-
-@pytest.mark.usefixtures("two_cpus")
-@pytest.mark.parametrize(("is_shared", "batch_size", "runs"), [(True, 1, 2), (False, 1, 1), (True, None, 1)])
-def test_the_task_runs_again_if_reading_ahead_has_overtaken_a_shared_variable(is_shared, batch_size, runs, exits):
+@pytest.mark.parametrize(("is_shared", "batch_size"), [(True, 1), (False, 1), (True, None)])
+def test_the_task_runs_again_if_reading_ahead_has_overtaken_a_shared_variable(is_shared, batch_size):
     def noting(events):
         return lambda rows: events.extend([1] * int(np.max(rows["id"]) == 500)) or rows
 
     events, rows = [], data.range(600, override_num_blocks=1)
     rows = rows.map_batches(noting(events), batch_size=1) if batch_size else rows.map(noting(events))
-    with always_helped(random.Random(0), []):
+    with always_helped(random.Random(0), []), second_run() if is_shared and batch_size else contextlib.nullcontext():
         shared_calls.WINDOW_CHUNKS, shared_calls.Sharer._is_slow = 1000, lambda sharer, _: sharer._index == 1
         assert len(rows.map_batches(dict, batch_size=7).map(noting(events if is_shared else [])).take_all()) == 600
-    assert len(exits) == runs - 1
 
 
 @pytest.mark.parametrize("has_state", [False, True])

@@ -91,6 +91,21 @@ def exit_after_task(exits: bool = True) -> None:
     session.core.is_last_task = exits
 
 
+def request_second_run() -> None:
+    """Let the running task's owner send it to another worker, since this one exits. No retry is used up.
+
+    The task must return plain values, which are discarded. An owner of release 0.4.0 or earlier would cancel it.
+    """
+    session: Any = get_current()
+    session.core.is_last_task = session.core.wants_second_run = True
+
+
+def is_second_run() -> bool:
+    """Return whether the running task has called `request_second_run` in another worker."""
+    session: Any = get_current()
+    return "is_second_run" in session.core.thief.running.spec.options
+
+
 def ref_by_id(oid: bytes) -> ObjectRef[Any] | None:
     """Return a ref to an object that has been passed between processes, or None if it has been freed since."""
     session: Any = get_current()

@@ -20,8 +20,10 @@ from zmesh._api.growth import watch_backlog as watch_backlog
 from zmesh._api.helper_tasks import HelperTasks as HelperTasks
 from zmesh._api.helper_tasks import Promise as Promise
 from zmesh._api.helper_tasks import exit_after_task as exit_after_task
+from zmesh._api.helper_tasks import is_second_run as is_second_run
 from zmesh._api.helper_tasks import keeping_cpu as keeping_cpu
 from zmesh._api.helper_tasks import ref_by_id as ref_by_id
+from zmesh._api.helper_tasks import request_second_run as request_second_run
 from zmesh._api.helper_tasks import unpack_error as unpack_error
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate

@@ -11,19 +11,13 @@ from zmesh._api import internal
 from zmesh.data._engine import blocks
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.task_context import TaskContext
-from zmesh.exceptions import ConfigError
 
 SAMPLE_ITEMS = 1000  # a longer list's size is estimated from this many items
 PICKLED_NUMBER_BYTES, NUMBER_BYTES, OUTCOME_BYTES = 9, 40, 500  # the last two in memory
 
 
-class OutOfTurnError(ConfigError):
+class OutOfTurnError(Exception):
     """Calls out of turn have changed variables for good. The task must run again in another worker, without help."""
-
-    @classmethod
-    def of(cls, step: Any) -> "OutOfTurnError":
-        """Return the error for a step. A user sees it only if a lost block is being recomputed."""
-        return cls(f"{step.name} has changed its variables out of turn. Pass concurrency=1 to make its calls in order")
 
 
 class Outcome(NamedTuple):

@@ -10,7 +10,6 @@ from zmesh._api import internal
 from zmesh.data._engine.aliases import SkippedRecord
 from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.execution.missing_columns import ColumnTracker
-from zmesh.data._engine.execution.outcomes import OutOfTurnError
 from zmesh.data._engine.execution.scheduler import Assignment, OutputSlot, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
@@ -84,8 +83,7 @@ class Pipeline:
         self._finished_source_tasks = 0
         self._is_paused = False  # the consumer is not asking for blocks, so more hosts would not help
         self._has_row_limit = rows_max is not None  # a finished block may suffice, so yield it before submitting more
-        # {ref of a TaskResult: (ref of its block, assignment, whether it is the repetition without help)}
-        self._calls: dict[Any, tuple[Any, Assignment, bool]] = {}
+        self._calls: dict[Any, tuple[Any, Assignment]] = {}  # {ref of a TaskResult: (ref of its block, assignment)}
         self._recorded: dict[OutputSlot, Any] = {}  # `TaskResult.recorded`, until the next task has ended
         self._divisions: dict[tuple[int, str], bool] = {}  # see record_division
         self._stats = [OperatorStats(chain.name) for chain in chains]
@@ -195,29 +193,26 @@ class Pipeline:
                     if stage.input_ended and not (stage.waiting or stage.continuations):
                         worker.lend_idle()
                 return
-            self._submit_task(assignment)
-
-    def _submit_task(self, assignment: Assignment, *, is_repeated: bool = False) -> None:
-        recorded = self._recorded.get(assignment.slot, {})
-        items = [Piece.of(item) if isinstance(item, Block) else item for item in assignment.items]
-        parts, refs = pack_pieces(items)
-        task = TaskContext(
-            assignment.number,
-            assignment.part,
-            assignment.row,
-            items[0].origin,
-            not refs,
-            first=assignment.first,
-            is_earlier_release=False,
-            calls_max=1 if is_repeated else self._scheduler.stages[assignment.stage].calls_per_task,
-            recorded={index: (ref.binary(), count, state) for index, (ref, count, state) in recorded.items()},
-            is_single_task=items[0].is_single_task,
-            has_batches=items[0].has_batches,
-            block_bytes=self._settings.block_bytes,
-            max_bytes=self._settings.max_bytes(sum(item.bytes for item in items)),
-        )
-        block, result = self._workers[assignment.stage].submit(parts, task, refs)
-        self._calls[result] = block, assignment, is_repeated
+            items = [Piece.of(item) if isinstance(item, Block) else item for item in assignment.items]
+            parts, refs = pack_pieces(items)
+            recorded = self._recorded.get(assignment.slot, {})
+            task = TaskContext(
+                assignment.number,
+                assignment.part,
+                assignment.row,
+                items[0].origin,
+                not refs,
+                first=assignment.first,
+                is_earlier_release=False,
+                calls_max=scheduler.stages[assignment.stage].calls_per_task,
+                recorded={index: (ref.binary(), count, state) for index, (ref, count, state) in recorded.items()},
+                is_single_task=items[0].is_single_task,
+                has_batches=items[0].has_batches,
+                block_bytes=self._settings.block_bytes,
+                max_bytes=self._settings.max_bytes(sum(item.bytes for item in items)),
+            )
+            block, result = self._workers[assignment.stage].submit(parts, task, refs)
+            self._calls[result] = block, assignment
 
     def _collect_results(self, ready: list[Any]) -> None:
         """Report finished tasks to the scheduler. Those in `ready` are known to have finished."""
@@ -225,15 +220,11 @@ class Pipeline:
         if calls and calls != ready:
             calls = api.wait(calls, num_returns=len(calls), timeout=0)[0]
         for ref in calls:
-            block_ref, assignment, is_repeated = self._calls[ref]
+            block_ref, assignment = self._calls[ref]
             self._recorded.pop(assignment.slot, None)
             try:
                 result: TaskResult = api.get(ref)
             except Exception as error:
-                if isinstance(error, OutOfTurnError) and not is_repeated:
-                    del self._calls[ref]
-                    self._submit_task(assignment, is_repeated=True)
-                    continue
                 # If the class of a user's exception cannot be subclassed, it arrives without being a TaskError.
                 is_user_error = not isinstance(error, MeshError) and isinstance(error.__cause__, RemoteTraceback)
                 if not (is_user_error or isinstance(error, TaskError)):

@@ -67,7 +67,7 @@ class RecordedCalls:
     def _discard_state(self) -> None:
         """Undo the calls that have changed the variables, which requires that none of them was used."""
         if self._undo is None or self._stateless_calls < 0 or not self._undo():
-            raise OutOfTurnError.of(self._step)
+            raise OutOfTurnError
         self.has_state, self._undo = False, None
         for _ in range(len(self.entries)):
             run, outcomes = self.entries.popleft()

@@ -172,7 +172,7 @@ class Sharer:
         changes = {index: sharer.memory.state.changes() for index, sharer in sharers.items() if len(sharers) > 1}
         for earlier, later in itertools.combinations(changes, 2):
             if earlier <= self._index <= later and changes[earlier] & changes[later]:
-                raise OutOfTurnError.of(self._steps[earlier])
+                raise OutOfTurnError
 
     def call_ahead(self, runs: list[GroupRun], first: int, is_full: Callable[[], bool]) -> Iterator[Outcome]:
         """Yield the outcomes of the calls from number `first` on, up to a fatal error or a change of state.
@@ -401,7 +401,7 @@ class Sharer:
     def _run_here(self, calls: _Calls, offers: deque[_Offer], offer: _Offer, part: _Offer | None = None) -> Report:
         """Make the calls of an offer, or of a part of it."""
         if any(other.is_final and other.start > offer.start for other in offers):
-            raise OutOfTurnError.of(self._steps[self._index])
+            raise OutOfTurnError
         undo = None if offer is offers[0] else self.memory.state.prepare_undo()
         report = self._chunk(calls, part or offer).run(self._steps, self.memory, is_helper=False)
         self.local_calls += 1

@@ -80,7 +80,8 @@ class ChainFunction:
         if not self.has_run:
             self.has_run = True
             allocators.reset()
-        if (retries := getattr(self, "helper_retries", None)) is None:  # a driver of an earlier release sends none
+        retries = getattr(self, "helper_retries", None)  # a driver of an earlier release sends none
+        if retries is None or internal.is_second_run():
             return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
         if self.memories is None:
             self.memories = memories_of(self.steps)
@@ -89,11 +90,10 @@ class ChainFunction:
         try:
             with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
                 return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
-        except OutOfTurnError as error:
-            message = str(error)
-        internal.exit_after_task()
+        except OutOfTurnError:
+            internal.request_second_run()
         gc.collect()  # the frames of the error hold refs, which would keep this worker alive
-        raise OutOfTurnError(message)
+        return None, None
 
 
 class TaskPool:
