@@ -20,6 +20,7 @@ import numpy as np
 import zmesh
 from zmesh import data
 from zmesh._api import internal
+from zmesh._runtime.session.session import get_current
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import bundles
 
@@ -201,10 +202,11 @@ def test_a_helper_whose_own_task_has_changed_a_large_array_stays():
 
 @pytest.mark.parametrize("options", [{}, {"scheduling_strategy": "SPREAD"}])
 def test_a_second_run_is_in_another_worker_and_uses_no_retry(options, tmp_path):
-    @zmesh.remote(max_retries=0, **options)
+    @zmesh.remote(**options)
     def run(numbers):
         with open(tmp_path / "runs", "a") as file:
             print(os.getpid(), file=file)
+        assert not get_current().core.thief.running.attempt
         return sum(numbers) if internal.is_second_run() else internal.request_second_run()
 
     assert zmesh.get([run.remote(zmesh.put(np.ones(100_000))) for _ in range(2)]) == [100_000] * 2
