@@ -188,6 +188,17 @@ def test_a_call_that_has_failed_only_because_it_ran_out_of_turn_is_repeated():
     assert [row["value"] for row in rows.take_all()] == [0] * 102 + [7] * 98
 
 
+def test_the_next_block_keeps_the_state_of_a_second_run(files, tmp_path):
+    def learn(batch):
+        known.extend(batch["id"][batch["id"] == 100])
+        return batch
+
+    known = []
+    counted = add_step(files, "known", 1, 0.01, counter=lambda: len(known)).map_batches(learn, batch_size=1)
+    blocks = blocks_of_one_worker(ending_a_block(counted, 120), tmp_path / "calls")
+    assert [count for block in blocks for count in block["known"]] == [0] * 101 + [1] * (ROWS - 101)
+
+
 def test_a_helper_whose_own_task_has_changed_a_large_array_stays():
     def count(row):
         counts[0] += row["id"] < 200

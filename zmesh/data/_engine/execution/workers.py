@@ -5,7 +5,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -80,13 +80,14 @@ class ChainFunction:
         if not self.has_run:
             self.has_run = True
             allocators.reset()
-        retries = getattr(self, "helper_retries", None)  # a driver of an earlier release sends none
-        if retries is None or internal.is_second_run():
+        if (retries := getattr(self, "helper_retries", None)) is None:  # a driver of an earlier release sends none
             return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
         if self.memories is None:
             self.memories = memories_of(self.steps)
         if isinstance(parts, Chunk):
             return parts.run_without_trace(self.steps, self.memories[parts.step]), None
+        if internal.is_second_run():  # its variables are still watched, for the next task
+            task = replace(task, calls_max=1, recorded=None)
         try:
             with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
                 return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
