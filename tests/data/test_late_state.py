@@ -83,14 +83,11 @@ def behind_a_cache():
 UNDOABLE, LASTING = [in_a_list, in_a_global, in_a_class], [in_an_array, in_an_iterator, behind_a_cache]
 
 
-def add_step(dataset, name, batch_size, seconds=0.0, counter=None, first_id=0, log=None):
+def add_step(dataset, name, batch_size, seconds=0.0, counter=None, first_id=0):
     """Add a column. From `first_id` on, it has the numbers from `counter`."""
 
     def cell(number):
         time.sleep(seconds)
-        if log:
-            with open(log, "a") as file:
-                file.write(f"{number}\n")
         return counter() if counter and number >= first_id else 0
 
     if batch_size is None:
@@ -109,9 +106,8 @@ def blocks_of(dataset):
     return [table.drop_columns(["data", "pid"]).to_pydict() for table in tables], len(pids) > 1
 
 
-def blocks_of_one_worker(dataset, log):
+def blocks_of_one_worker(dataset):
     for _ in range(5):
-        log.write_text("")
         blocks, has_moved = blocks_of(dataset.map(lambda row, _: row, fn_args=[os.urandom(8)]))  # with fresh state
         if not has_moved:
             return blocks
@@ -150,27 +146,23 @@ def test_generated_plans_have_their_serial_result(seed, files):
 
 @pytest.mark.parametrize("create", UNDOABLE)
 @pytest.mark.parametrize("batch_size", [None, 3])
-def test_a_change_beyond_a_block_repeats_few_calls_and_keeps_the_state_of_other_steps(
-    create, batch_size, files, tmp_path
-):
+def test_a_change_beyond_a_block_keeps_the_state_of_other_steps(create, batch_size, files):
     numbered = add_step(files, "number", None, counter=in_a_global())
-    counted = add_step(numbered, "count", batch_size, counter=create(), first_id=150, log=tmp_path / "calls")
-    blocks = blocks_of_one_worker(ending_a_block(add_step(counted, "slow", None, 0.01), 110), tmp_path / "calls")
+    counted = add_step(numbered, "count", batch_size, counter=create(), first_id=150)
+    blocks = blocks_of_one_worker(ending_a_block(add_step(counted, "slow", None, 0.01), 110))
     assert [number for block in blocks for number in block["number"]] == [*range(1, ROWS + 1)]
     assert [count for block in blocks for count in block["count"]] == [0] * 149 + [*range(ROWS - 149)]
-    calls = Counter(map(int, (tmp_path / "calls").read_text().split()))
-    assert {number for number in calls if calls[number] > 1} <= ({150, 151, 152} if batch_size else set())
 
 
 @pytest.mark.parametrize("last_id", [70, 100, 160])
-def test_a_variable_that_returns_to_its_first_value_is_not_undone(last_id, files, tmp_path):
+def test_a_variable_that_returns_to_its_first_value_is_not_undone(last_id, files):
     def next_shard():
         state["shard"] = (state["shard"] + 1) % 16
         return state["shard"]
 
     state = {"shard": 0}
     sharded = add_step(files, "shard", None, counter=next_shard)
-    blocks = blocks_of_one_worker(ending_a_block(add_step(sharded, "slow", None, 0.006), last_id), tmp_path / "calls")
+    blocks = blocks_of_one_worker(ending_a_block(add_step(sharded, "slow", None, 0.006), last_id))
     assert [shard for block in blocks for shard in block["shard"]] == [number % 16 for number in range(1, ROWS + 1)]
 
 
@@ -188,14 +180,14 @@ def test_a_call_that_has_failed_only_because_it_ran_out_of_turn_is_repeated():
     assert [row["value"] for row in rows.take_all()] == [0] * 102 + [7] * 98
 
 
-def test_the_next_block_keeps_the_state_of_a_second_run(files, tmp_path):
+def test_the_next_block_keeps_the_state_of_a_second_run(files):
     def learn(batch):
         known.extend(batch["id"][batch["id"] == 100])
         return batch
 
     known = []
     counted = add_step(files, "known", 1, 0.01, counter=lambda: len(known)).map_batches(learn, batch_size=1)
-    blocks = blocks_of_one_worker(ending_a_block(counted, 120), tmp_path / "calls")
+    blocks = blocks_of_one_worker(ending_a_block(counted, 120))
     assert [count for block in blocks for count in block["known"]] == [0] * 101 + [1] * (ROWS - 101)
 
 

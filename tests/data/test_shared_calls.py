@@ -418,6 +418,26 @@ def test_state_that_first_changes_in_a_rehearsal_loses_no_row(monkeypatch, tmp_p
 
 
 @pytest.mark.usefixtures("two_cpus")
+@pytest.mark.parametrize("batch_size", [None, 3])
+def test_only_the_calls_that_were_undone_are_repeated(monkeypatch, tmp_path, batch_size):
+    def count(rows):
+        ids = np.atleast_1d(rows["id"]).tolist()
+        with open(log, "a") as file:
+            print(*ids, file=file)
+        seen.extend(number for number in ids if number >= 99)
+        return rows
+
+    seen, log, files = [], tmp_path / "calls", small_files(tmp_path / "rows", range(0, 301, 3))
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 100_000)
+    dataset = files.map_batches(count, batch_size=3) if batch_size else files.map(count)
+    with always_helped(random.Random(0), []):
+        rehearsal.BATCH_MARGIN, rehearsal.MARGIN, shared_calls.WINDOW_CHUNKS = 8, 8, 1000
+        shared_calls.Sharer._is_slow = lambda sharer, _: sharer._index == 1
+        dataset.map(lambda row: row | {"data": bytes(100_000 * (row["id"] == 41))}).materialize()
+    assert sorted(map(int, log.read_text().split())) == sorted([*range(300), *[99, 100, 101] * bool(batch_size)])
+
+
+@pytest.mark.usefixtures("two_cpus")
 def test_an_input_that_cannot_be_converted_fails_in_its_turn(tmp_path):
     (tmp_path / "rows").mkdir()
     for number in range(40):

@@ -185,7 +185,7 @@ class Spec:
     def renamed(self, index: int, name: str, call_site: str) -> "Spec":
         """Return a copy of this function spec with a new index and name."""
         spec = self._copy(index)
-        spec.base, spec.name, spec.call_site = self, name, call_site
+        spec.base, spec.name, spec.call_site, spec.second_run = self, name, call_site, None
         spec.round_robin = self.round_robin and RoundRobin(spec)
         spec.join(self.siblings)
         return spec
@@ -218,7 +218,7 @@ class Spec:
         spec.num_returns, spec.max_retries, spec.oom_retries = self.num_returns, self.max_retries, self.oom_retries
         spec.timeout_s, spec.priority, spec.round_robin = self.timeout_s, self.priority, self.round_robin
         spec.alone, spec.plain, spec.result_bytes = self.alone, self.plain, self.result_bytes
-        spec.stored_blob, spec.second_run = self.stored_blob, None
+        spec.stored_blob, spec.second_run = self.stored_blob, self.second_run
         spec.peak_s, spec.least_s, spec.siblings = self.peak_s, self.least_s, self.siblings
         return spec
 
