@@ -86,7 +86,7 @@ def test_each_scaling_scenario_completes_on_forty_nodes(scenario, seed):
 @pytest.mark.parametrize("hosts", [200])
 def test_messages_per_node_grow_logarithmically_with_mesh_size(scenario, hosts):
     # Use several seeds: at any size, one retransmission adds half a second of gossip to a three-second run.
-    small, large = (sum(messages_per_node(scenario, seed, size) for seed in range(3)) for size in (SMALL, hosts))
+    small, large = (sum(messages_per_node(scenario, seed, size) for seed in SEEDS) for size in (SMALL, hosts))
     assert large / small <= math.log(hosts) / math.log(SMALL)
 
 
