@@ -17,6 +17,7 @@ from zmesh._jobs.manager import JobManager
 from zmesh._jobs.record import CANCELLED, EXITED, LOST, Order, Record
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._options import job_directories
+from zmesh.exceptions import ActorDiedError
 
 
 def test_the_log_directory_of_a_killed_manager_is_removed(
@@ -132,6 +133,33 @@ def test_a_host_that_restarts_alone_waits_for_its_former_peers_before_failing_a_
         table.step(ALONE, [], now + seconds)
         assert [record.over for record in table.records.values()] == outcomes
         assert ("unconfirmed" in table.listed()[0].why) == (outcomes == [""])
+
+
+@pytest.mark.parametrize(
+    ("error", "may_have_run", "restarts", "expected"),
+    [
+        (ActorDiedError, True, 1, (1, "", "its supervisor process was killed; restarting")),
+        (ActorDiedError, True, 0, (0, LOST, "its supervisor process was killed")),
+        (ActorDiedError, False, 1, (0, EXITED, "failed to start: the cause")),
+        (OSError, False, 1, (0, EXITED, "failed to start: the cause")),
+    ],
+)
+def test_a_supervisor_that_dies_before_reporting_the_start_uses_a_restart(
+    monkeypatch, error, may_have_run, restarts, expected
+):
+    table, failure = JobTable("a"), error("the cause")
+    failure.may_have_run = may_have_run
+    table.merge([Record(Order("job", "", "true", restarts=restarts))])
+    while not (started := table.step(ALONE, [], 1.0).start):
+        pass
+    run, local_run = started[0].run, mock.Mock(exit_ref=None)
+    manager = mock.Mock(_table=table, _runs={run: local_run})
+    monkeypatch.setattr("zmesh._jobs.manager.poll", lambda ref, on_error: on_error(failure))
+    monkeypatch.setattr("zmesh._jobs.manager.get_runtime_context", lambda: mock.Mock(leaving_in=lambda: None))
+    JobManager._poll_run(manager, run, local_run, 2.0)
+    table.step(ALONE, manager._runs, 2.0)
+    record = table.records["job"]
+    assert (record.attempt, record.over, record.why) == expected
 
 
 def test_an_expired_job_is_listed_without_affecting_a_run_on_another_host():

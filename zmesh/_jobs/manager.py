@@ -27,7 +27,7 @@ from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.runner import TERMINATE_GRACE_S, JobRunner, NoStore
 from zmesh._options.job_directories import FILES_SUFFIX, remove_unless_held
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.exceptions import ActorNotFoundError, GetTimeoutError, MeshError
+from zmesh.exceptions import ActorDiedError, ActorNotFoundError, GetTimeoutError, MeshError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -272,6 +272,9 @@ class JobManager:
                     record = self._table.records.get(run.job_id)
                     has_pip = record is not None and "pip" in job_environment.decode(record.order.environment)[0]
                     self._table.on_waiting(run, f"waiting for {'pip, or for ' * has_pip}free CPUs on its host")
+                return
+            if isinstance(pid_or_error, ActorDiedError) and pid_or_error.may_have_run:
+                del self._runs[run]  # the command may have started, so the next step treats the attempt as lost
                 return
             if isinstance(pid_or_error, Exception):
                 why = str(pid_or_error).splitlines()[0] if str(pid_or_error) else type(pid_or_error).__name__
