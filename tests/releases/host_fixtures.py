@@ -2,8 +2,8 @@
 
     python -m tests.releases.host_fixtures COMMIT
 
-The release is installed on an empty host with `--install`. A killed program, one with a `working_dir`, and a job each
-write `out.txt` there. Of the installed packages, only the names are kept.
+The release is installed on an empty host with `--install`. A killed program, one with a `working_dir`, a job that is
+deleted and one that is never fetched each write `out.txt` there. Of the installed packages, only the names are kept.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from tests.releases.history import ROOT
 
 FIXTURES = Path(__file__).with_name("hosts")
 RECORDED = (
-    r"(home/\.cache/zmesh|zmesh-job-files-[^/]*)(/.*)?"
+    r"(home/\.cache/zmesh|home/\.local/state/zmesh|zmesh-job-files-[^/]*)(/.*)?"
     r"|home/\.local/share/zmesh/a/default/(current|lock|archives/[^/]*|env-[^/]*/(zmesh\.json|lib/[^/]*/[^/]*/[^/]*-info))"
 )
 SETUP = (
@@ -41,6 +41,8 @@ while not client.get_job_status(job).is_terminal():
     time.sleep(0.2)
 client.delete_job(job)
 "
+zmesh job wait $(zmesh job submit --name unfetched -- 'echo unfetched >out.txt; echo written')
+sleep 3  # until the last state is saved
 """
 
 
@@ -60,7 +62,7 @@ def record(commit):
         for path in sorted(top.rglob("*")):
             if re.fullmatch(RECORDED, name := str(path.relative_to(top))):
                 data = os.readlink(bytes(path)) if path.is_symlink() else b"" if path.is_dir() else path.read_bytes()
-                entries[name] = path.lstat().st_mode, path.lstat().st_mtime_ns, data.decode()
+                entries[name] = path.lstat().st_mode, path.lstat().st_mtime_ns, data.decode(errors="surrogateescape")
     FIXTURES.mkdir(exist_ok=True)
     (FIXTURES / f"{commit}.json").write_text(json.dumps(entries, indent=1) + "\n")
 

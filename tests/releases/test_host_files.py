@@ -10,7 +10,10 @@ import pytest
 
 from tests.releases.host_fixtures import FIXTURES
 from zmesh._install import build, switch
-from zmesh._runtime.files import cache, copies, host_tasks
+from zmesh._jobs import record_files
+from zmesh._runtime.files import cache, copies, host_tasks, job_copies
+
+STATE = "home/.local/state/zmesh/a"  # recorded since 0.5.0
 
 
 @pytest.fixture(params=sorted(FIXTURES.glob("*.json")), ids=lambda path: path.stem)
@@ -22,7 +25,7 @@ def host(request, tmp_path, monkeypatch):
         elif stat.S_ISDIR(mode):
             path.mkdir(stat.S_IMODE(mode))
         else:
-            path.write_text(text)
+            path.write_text(text, errors="surrogateescape")
             path.chmod(stat.S_IMODE(mode))
             os.utime(path, ns=(modified_ns, modified_ns))
     monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "home/.cache/zmesh"))
@@ -37,9 +40,23 @@ def listed():
 def test_the_files_of_tasks_and_jobs_survive_eviction_until_they_are_removed(host):
     for folder in ("", copies.PROJECTS):
         cache.Cache(os.path.join(cache.cache_root(), folder), 0).get("work-0", os.mkdir)
-    assert listed() == ["job", "killed", "working_dir"]
+    has_jobs = (host / STATE).exists()
+    assert listed() == ["job", "killed", *["unfetched"] * has_jobs, "working_dir"]
     host_tasks.remove_leftovers(())
     assert list(host.rglob("out.txt")) == []
+
+
+@pytest.mark.parametrize("host", [FIXTURES / "16dc45a2.json"], indirect=True, ids=lambda path: path.stem)
+def test_the_record_of_a_job_leads_to_its_unfetched_files(host, monkeypatch):
+    monkeypatch.setattr(
+        record_files, "_job_folders", lambda _: [*map(str, (host / STATE).iterdir()), str(host / "run")]
+    )
+    (job,) = [record for record in record_files.RecordFiles("").load() if not record.deleted]
+    assert (job.order.name, job.exit_code, job.output) == ("unfetched", 0, b"written\n")
+    ((attempt, copy, directory, sent),) = job_copies.find(job.job_id)
+    assert (attempt, directory, list(sent)) == (0, "/tmp/home/project", ["input.txt"])
+    assert job_copies.awaits_fetch(copy)
+    assert Path(copy, "out.txt").read_text() == "unfetched\n"
 
 
 def test_an_installed_environment_is_reused_and_keeps_its_archives(host, monkeypatch):

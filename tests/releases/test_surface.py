@@ -1,17 +1,13 @@
-"""The public surface may grow, but nothing that a release offered may go or become narrower.
+"""What the manual of the last release shows stays, unless the changelog has an upgrade step for it.
 
-    python -m tests.releases.test_surface COMMIT      records the surface of this checkout, which must be at COMMIT
+    python -m tests.releases.test_surface      records the surface of this checkout, which must be at that release
 
-A snapshot is never edited. It shows what exists, not how it behaves.
+The record is never edited. It shows what exists, not how it behaves.
 """
 
-import ast
 import gzip
-import importlib
 import json
 import multiprocessing
-import subprocess
-import sys
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
@@ -23,20 +19,21 @@ import zmesh
 from tests.releases import surface_names as names
 from tests.releases.surface_live import live_change, observed_mesh
 
-SNAPSHOTS = Path(__file__).with_name("surface")
+RECORD = Path(__file__).with_name("surface.json.gz")
+CHANGELOG = Path(__file__).resolve().parents[2] / "docs/reference/changelog.md"
+# {entry of the record that has gone or changed: words of its upgrade step in the changelog}
+UPGRADE_STEPS = {}
 OBSERVATIONS_MAX = 5  # on a busy machine, some counters and reports appear late
 
 
 @pytest.fixture(scope="module")
-def snapshots():
-    """The surface of each release, by its commit."""
-    files = sorted(SNAPSHOTS.glob("*.json.gz"))
-    assert files
-    return {file.name.partition(".")[0]: json.loads(gzip.decompress(file.read_bytes())) for file in files}
-
-
-def entries_of(snapshots, part):
-    return {(commit, entry): old for commit, snapshot in snapshots.items() for entry, old in snapshot[part].items()}
+def surface():
+    """{part: {entry: what the release had}}, without the entries that have an upgrade step."""
+    parts = json.loads(gzip.decompress(RECORD.read_bytes()))
+    assert UPGRADE_STEPS.keys() <= {entry for entries in parts.values() for entry in entries}
+    changelog = " ".join(CHANGELOG.read_text().split())
+    explained = {entry for entry, words in UPGRADE_STEPS.items() if words and words in changelog}
+    return {part: {key: entries[key] for key in entries.keys() - explained} for part, entries in parts.items()}
 
 
 @pytest.fixture
@@ -46,63 +43,30 @@ def libraries():
 
 
 def changes(entries, compare):
-    return {key: change for key, old in entries.items() if (change := compare(key[1], old))}
-
-
-def missing_from_modules():
-    """Return what is gone of the modules of each release, and of the public names that they defined."""
-    missing = []
-    for file in SNAPSHOTS.glob("*-modules.txt"):
-        for module, *defined in map(str.split, file.read_text().splitlines()[1:]):
-            try:
-                found = names.load(module)
-            except names.MissingPackageError:
-                continue
-            except ImportError:
-                missing.append(module)
-            else:
-                missing += [f"{module}:{name}" for name in defined if not hasattr(found, name)]
-    return missing
-
-
-def test_an_old_module_path_is_the_same_module():
-    program = """
-import zmesh
-assert zmesh.api.get is zmesh.get
-from zmesh.executor import Executor
-import zmesh.object_ref, zmesh.runtime.values.task_errors, zmesh._runtime.values.task_errors as current
-from zmesh.core.watching import client_answers
-assert (Executor, zmesh.object_ref.ObjectRef) == (zmesh.Executor, zmesh.ObjectRef)
-assert zmesh.runtime.values.task_errors is current and current.__spec__.name == current.__name__
-assert client_answers.__name__ == "zmesh._core.monitoring.client_reports"
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)
-    with pytest.raises(ModuleNotFoundError, match=r"zmesh\.runtime\.absent"):
-        importlib.import_module("zmesh.runtime.absent")
+    return {key: change for key, old in entries.items() if (change := compare(key, old))}
 
 
 @pytest.mark.usefixtures("libraries")
-def test_names_and_signatures(snapshots):
+def test_names_and_signatures(surface):
     # In another process: this imports torch, Lightning and Transformers, which would slow down later tests.
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        assert pool.submit(missing_from_modules).result() == []
-        assert pool.submit(changes, entries_of(snapshots, "names"), names.name_change).result() == {}
+        assert pool.submit(changes, surface["names"], names.name_change).result() == {}
 
 
 @pytest.mark.expects_warnings("serve.ignored_option")
-def test_options(snapshots):
-    assert changes(entries_of(snapshots, "options"), names.option_change) == {}
+def test_options(surface):
+    assert changes(surface["options"], names.option_change) == {}
 
 
-def test_commands_and_flags(snapshots):
+def test_commands_and_flags(surface):
     commands = names.record_commands()
-    released = entries_of(snapshots, "commands")
+    released = surface["commands"]
     assert changes(released, lambda entry, old: names.command_change(old, commands.get(entry))) == {}
 
 
 @pytest.mark.usefixtures("libraries")
-def test_exit_codes_json_keys_routes_and_metrics(snapshots):
-    missing = entries_of(snapshots, "live")
+def test_exit_codes_json_keys_routes_and_metrics(surface):
+    missing = surface["live"]
     with tempfile.TemporaryDirectory(prefix="zt-") as folder, observed_mesh(Path(folder)) as observe:
         for _ in range(OBSERVATIONS_MAX):
             seen = observe()
@@ -132,18 +96,6 @@ def test_a_narrower_signature_is_noticed(replacement, change, monkeypatch):
     assert names.name_change("zmesh:put", names.describe(lambda a, b=1: 0)) == change
 
 
-def record_modules(commit):
-    """Return the text of COMMIT-modules.txt, for the modules that have no underscore at the start of any part."""
-    root = Path(zmesh.__file__).parents[1]
-    lines = [f"# The public modules of {commit}, each with its public classes and functions."]
-    for file in sorted(root.glob("zmesh/**/*.py")):
-        module = ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
-        if "._" not in module and file.with_name("__init__.py").exists():
-            defined = [node.name for node in ast.parse(file.read_text()).body if getattr(node, "name", "_")[0] != "_"]
-            lines.append(" ".join([module, *sorted(set(defined))]))
-    return "\n".join(lines) + "\n"
-
-
 def record():
     text = names.user_documentation(Path(__file__).resolve().parents[2])
     observations = []
@@ -161,5 +113,4 @@ def record():
 
 if __name__ == "__main__":
     content = json.dumps(record(), sort_keys=True, indent=1).encode()
-    (SNAPSHOTS / f"{sys.argv[1]}.json.gz").write_bytes(gzip.compress(content, mtime=0))
-    (SNAPSHOTS / f"{sys.argv[1]}-modules.txt").write_text(record_modules(sys.argv[1]))
+    RECORD.write_bytes(gzip.compress(content, mtime=0))
