@@ -15,7 +15,7 @@ def run(after_first=lambda: None, **options):
     with config.build_algo() as algo:
         algo.train()
         group = algo._learner_group
-        nodes = sorted(zmesh.get(actor.process_info.remote())["node"] for actor in getattr(group, "_actors", ()))
+        nodes = sorted(zmesh.get(actor.process_info.remote()).node for actor in getattr(group, "_actors", ()))
         after_first()
         restarts = algo.train()["num_learner_restarts"]
     logits = algo.get_module().forward_inference({"obs": np.eye(4, dtype=np.float32)})["action_dist_inputs"]

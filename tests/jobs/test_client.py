@@ -48,14 +48,6 @@ def test_log_file_names_cannot_escape_the_directory_and_map_back_to_the_job_id(j
     assert {log_directory.job_of_file(name + suffix) for suffix in ("@0", "@0-streams", "-x_1-files")} == {job_id}
 
 
-def test_an_id_with_a_slash_is_rejected_if_an_older_node_would_use_it_as_a_path(monkeypatch):
-    members = [{"state": "alive", "version": "0.3.0", "address": "old:1"}]
-    monkeypatch.setattr(client.internal, "node_status", lambda: {"members": members})
-    client._check_id_is_supported("llama-3.1")
-    with pytest.raises(ValueError, match="old:1 has zmesh"):
-        client._check_id_is_supported("../x")
-
-
 @pytest.mark.expects_warnings("files.rayignore")
 def test_a_rayignore_applies_if_the_job_is_too_large_without_it(tmp_path, monkeypatch):
     (tmp_path / ".rayignore").write_text("data")

@@ -9,10 +9,9 @@ import pytest
 import zmesh
 from tests.mesh.nodes import nodes_in
 from tests.until import until
-from zmesh._jobs import environment, outdated_scripts
+from zmesh._jobs import outdated_scripts
 from zmesh._jobs.client import Jobs
 from zmesh._jobs.record import ranked
-from zmesh.exceptions import ConfigError
 
 DEFECTS = {
     "workers": "os.register_at_fork(after_in_child=lambda: os.path.exists(MARKER) and os._exit(1))",
@@ -65,14 +64,6 @@ def test_a_host_that_cannot_start_its_job_manager_does_not_block_jobs(defect, tm
             until(lambda: f"{broken.id} cannot start a job manager" in jobs.find(job_led_by[healthy.id]).why)
             marker.unlink()
             until(lambda: jobs.find(job_led_by[healthy.id]).state == "SUCCEEDED")
-
-
-def test_a_runtime_env_that_an_older_host_would_ignore_is_rejected(monkeypatch):
-    member = {"state": "alive", "total": {"CPU": 1}, "version": "0.2.0", "address": "old:27700"}
-    monkeypatch.setattr(environment.internal, "node_status", lambda: {"members": [member]})
-    environment.check_supported({"env_vars": {"A": "1"}})
-    with pytest.raises(ConfigError, match=r"old:27700.*'pip'"):
-        environment.check_supported({"pip": ["numpy"]})
 
 
 def test_an_outdated_script_is_reported_even_if_not_all_checksums_fit(tmp_path):

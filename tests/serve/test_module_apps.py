@@ -146,12 +146,6 @@ def test_a_variable_that_the_driver_has_changed_gets_a_warning(served, caplog, m
     assert [f"module_shop.{name} " in message for message in caplog.messages] == [True]
 
 
-def test_a_replica_of_an_earlier_release_loads_the_copy(served, monkeypatch):
-    monkeypatch.delattr("zmesh.serve._deploy.choose_app")
-    app, shop = served(SOURCE, VALUES["state"])
-    assert (app.state.limit, shop.app.state.limit) == (2, 1)
-
-
 @pytest.mark.parametrize("more", [LOCK, CLASS])
 @pytest.mark.parametrize("change", GUARDS)
 def test_a_middleware_or_override_that_replicas_would_lack_is_an_error(served, more, change):

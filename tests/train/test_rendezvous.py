@@ -6,7 +6,7 @@ import os
 import pytest
 
 from zmesh.util.collective import _rendezvous
-from zmesh.util.collective._rendezvous import EXPLICIT_SCOPE_PREFIX, TOKEN_BYTES, Rendezvous
+from zmesh.util.collective._rendezvous import EXPLICIT_SCOPE_PREFIX, Rendezvous
 
 
 def gather(members, timeout_s=60.0):
@@ -15,8 +15,8 @@ def gather(members, timeout_s=60.0):
     async def main():
         actor, calls = Rendezvous(), []
         for scope, rank in members:
-            token = os.urandom(TOKEN_BYTES) + scope
-            await actor.join(token, [asyncio.Future()], rank, 2, "gloo")
+            token = os.urandom(8)
+            await actor.join(token, scope, [asyncio.Future()], rank, 2, "gloo")
             calls.append(asyncio.create_task(actor.exchange(token, "node", scope, timeout_s)))
             await asyncio.sleep(0.01)
         return [None if isinstance(result, str) else result for result in await asyncio.gather(*calls)]
@@ -37,12 +37,6 @@ def test_incomplete_groups_of_two_programs_merge_instead_of_timing_out():
 def test_incomplete_groups_merge_after_the_delay_despite_a_long_timeout(monkeypatch):
     monkeypatch.setattr(_rendezvous, "MERGE_DELAY_S", 0.05)
     assert gather([(b"a", 0), (b"b", 1)], timeout_s=1e6) == [[b"a", b"b"]] * 2
-
-
-@pytest.mark.parametrize("scope", [b"a", EXPLICIT_SCOPE_PREFIX + b"a"])
-def test_a_member_of_an_earlier_release_joins_at_once(scope, monkeypatch):
-    monkeypatch.setattr(_rendezvous, "MERGE_DELAY_S", 1e6)
-    assert gather([(b"", 0), (scope, 1)], timeout_s=1e6) == [[b"", scope]] * 2
 
 
 def test_listed_members_never_join_another_program():

@@ -27,7 +27,7 @@ from zmesh._jobs.peers import Peers
 from zmesh._jobs.record import COPIES, RUNNING, Record, Run
 from zmesh._jobs.runner import NoStore
 from zmesh._runtime.output.detached_log import DetachedLog
-from zmesh._runtime.session.detached import can_supervise, suitable_hosts
+from zmesh._runtime.session.detached import suitable_hosts
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import current
 from zmesh._wire.ids import detached_key, home_of, is_durable
@@ -190,7 +190,7 @@ class Supervisor:
                     pause_s = MIN_INTERVAL_S
 
     def _step(self) -> None:
-        self._members = self._peers.members(can_supervise)
+        self._members = self._peers.members()
         self._peers.receive()
         self._adopt_running()
         has_groups = any(instance.group for instance in self._instances.values())

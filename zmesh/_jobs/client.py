@@ -25,7 +25,6 @@ from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE, SHARE_VARIABLE, is_amount, is_text
-from zmesh._wire.versions import ESCAPED_JOB_IDS, supports
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 
 PACKAGE_BYTES_MAX = 64 << 20  # three hosts keep a package in memory until its job has finished
@@ -106,7 +105,6 @@ class Jobs:
         versions = cluster.python_versions()
         python = next(iter(versions.values()), "")  # this program's version, if any member has it
         live_nodes = [node for node, version in versions.items() if version == python]
-        _check_id_is_supported(job_id)
         job_environment.check_supported(runtime_env or {})
         variables = {name: value for name, value in os.environ.items() if name != JOB_CONFIG_VARIABLE}
         if runtime_env is not None:
@@ -383,13 +381,3 @@ def _hand_to_manager(record: Record, live_nodes: list[str]) -> None:
             warn("jobs.few_copies", f"job {job_id} is recorded on only {copies} host(s) so far")
         return
     raise MeshError(f"no host accepted the job: {error}")
-
-
-def _check_id_is_supported(job_id: str) -> None:
-    """Raise ConfigError if the job could run on a host that would use its ID as a path without escaping it."""
-    for member in internal.node_status().get("members", ()) if "/" in job_id or "@" in job_id else ():
-        if member["state"] in ("alive", "suspect") and not supports(member["version"], ESCAPED_JOB_IDS):
-            raise ConfigError(
-                f"the node at {member['address']} has zmesh {member['version']}, which does not support '/' and '@' "
-                "in a job ID: upgrade it"
-            )

@@ -9,7 +9,6 @@ from zmesh._api import internal
 from zmesh._jobs.record import Order
 from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
-from zmesh._wire import versions
 from zmesh.exceptions import ConfigError, RuntimeEnvError
 
 VARIABLE = "ZMESH_JOB_RUNTIME_ENV"
@@ -19,20 +18,12 @@ _COMMAND_KEYS = ("env_vars", "excludes", "working_dir")  # on their own, these k
 
 
 def check_supported(runtime_env: Mapping[str, Any]) -> None:
-    """Raise ConfigError if the job could run on a host that would ignore a part of its environment."""
+    """Raise ConfigError if a job cannot have this environment."""
     if isinstance(runtime_env.get("pip"), str):
         raise ConfigError(
             "the runtime_env of a job cannot install a uv.lock: use the command `uv run main.py`, and pass the lock "
             "file to zmesh.init in the program"
         )
-    keys = [key for key in runtime_env if key not in _COMMAND_KEYS]
-    for member in internal.node_status().get("members", ()) if keys else ():
-        is_supported = versions.supports(member["version"], versions.JOB_RUNTIME_ENV)
-        if member["state"] in ("alive", "suspect") and member["total"] and not is_supported:
-            raise ConfigError(
-                f"the node at {member['address']} has zmesh {member['version']}, which does not support {keys[0]!r} in "
-                "the runtime_env of a job: upgrade it"
-            )
 
 
 def encode(runtime_env: Mapping[str, Any]) -> str:

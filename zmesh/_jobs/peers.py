@@ -55,13 +55,11 @@ class Peers:
         """Whether a reply is pending."""
         return bool(self._connecting or self._in_flight)
 
-    def members(self, is_eligible: Callable[[dict[str, Any]], bool] = lambda _: True) -> dict[str, Member]:
+    def members(self) -> dict[str, Member]:
         """Return the live hosts that can run jobs. Also mark leaving hosts in the table, and update `other_pythons`."""
         status = internal.node_status()
         this_host = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
-        eligible = [
-            member for member in status.get("members") or [this_host] if member["total"] and is_eligible(member)
-        ]
+        eligible = [member for member in status.get("members") or [this_host] if member["total"]]
         live = [member for member in eligible if member["state"] in ("alive", "suspect", "leaving")]
         with self._lock:
             self._table.mark_leaving(member["node"] for member in eligible if member["state"] in ("leaving", "left"))

@@ -8,6 +8,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable
+from dataclasses import replace
 from math import inf
 from typing import Any
 
@@ -18,10 +19,9 @@ from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError, Trai
 from zmesh.remote_function import remote
 from zmesh.rl._learner_worker import Learner, TorchLearner
 from zmesh.rl._learners.sharding import PeerLostError
-from zmesh.rl._placement import same_release_options
 from zmesh.runtime_context import get_runtime_context
 from zmesh.train._execution.placement import ProcessInfo, gpu_variables, rank_infos, rank_order
-from zmesh.train._execution.worker import BUSY, COLLECTIVE, RAISED
+from zmesh.train._execution.worker import EventKind
 from zmesh.util.placement_group import (
     PlacementGroup,
     create_owned_group,
@@ -64,9 +64,7 @@ class LearnerGroup:
         """
         actor: Any = remote(self._kind).options(num_cpus=cpus, num_gpus=gpus)
         classes = [actor] * self._count
-        if pinned := same_release_options(self._count, gpus):
-            classes = [actor.options(**options) for options in pinned]
-        elif (cpus or gpus) and get_current_placement_group() is None:  # a Tune trial has reserved them already
+        if (cpus or gpus) and get_current_placement_group() is None:  # a Tune trial has reserved them already
             group = self._reserve({"CPU": cpus, "GPU": gpus})
             strategies = (PlacementGroupSchedulingStrategy(group, index) for index in range(self._count))
             classes = [actor.options(scheduling_strategy=strategy) for strategy in strategies]
@@ -94,14 +92,14 @@ class LearnerGroup:
 
     def _connect(self, infos: list[ProcessInfo]) -> None:
         """Run each rank's `function`, which joins the process group, and relay the broadcast that this needs."""
-        is_thread = (infos[0]["node"], infos[0]["pid"]) == (get_runtime_context().get_node_id(), os.getpid())
+        is_thread = (infos[0].node, infos[0].pid) == (get_runtime_context().get_node_id(), os.getpid())
         if is_thread and self._count > 1:
             raise ConfigError("several learners need separate processes, which zmesh.testing.mesh() does not provide")
-        if len({info["node"] for info in infos}) == 1:
-            infos = [info | {"address": LOOPBACK} for info in infos]
+        if len({info.node for info in infos}) == 1:
+            infos = [replace(info, address=LOOPBACK) for info in infos]
         else:
             self._check_network(infos)
-        master = {"MASTER_ADDR": infos[0]["address"], "MASTER_PORT": str(infos[0]["port"])}
+        master = {"MASTER_ADDR": infos[0].address, "MASTER_PORT": str(infos[0].port)}
         for actor, rank_info, info in zip(self._actors, rank_infos(infos), infos, strict=True):
             variables = {} if is_thread else rank_info.variables() | master | gpu_variables(infos, info)
             api.get(actor.begin.remote((rank_info, "learners", None, 1, ""), {}, variables))
@@ -110,14 +108,14 @@ class LearnerGroup:
         while calls:
             (ref,), _ = api.wait(list(calls))
             rank, (event, payload) = calls.pop(ref), api.get(ref)
-            if event == BUSY:
+            if event is EventKind.BUSY:
                 calls[self._actors[rank].advance.remote()] = rank
-            elif event == RAISED:
+            elif event is EventKind.RAISED:
                 try:
                     api.get(self._actors[rank].error.remote())
                 except RuntimeError as error:
                     raise PeerLostError(f"learner {rank} cannot join the others: {error}") from error
-            elif event == COLLECTIVE:
+            elif event is EventKind.COLLECTIVE:
                 broadcast[rank] = payload[1]
                 if len(broadcast) == self._count:
                     calls = {actor.advance.remote((broadcast[0],)): rank for rank, actor in enumerate(self._actors)}
@@ -126,7 +124,7 @@ class LearnerGroup:
     def _check_network(self, infos: list[ProcessInfo]) -> None:
         """Raise if a firewall separates the hosts, in which case torch would wait for 30 minutes."""
         pairs = zip(self._actors, infos, strict=True)
-        endpoints = api.get([actor.open_test_port.remote(info["address"]) for actor, info in pairs])
+        endpoints = api.get([actor.open_test_port.remote(info.address) for actor, info in pairs])
         for failure in filter(None, self._call("try_ports", endpoints)):
             self._call("ping")  # if a learner has died, restart instead
             raise TrainingFailedError(

@@ -13,7 +13,6 @@ from zmesh.actor import kill
 from zmesh.exceptions import ActorError, GetTimeoutError
 from zmesh.remote_function import remote
 from zmesh.rl._multi_agent.runner import MultiAgentEnvRunner
-from zmesh.rl._placement import same_release_options
 from zmesh.rl._runner import EnvRunner, RunnerConfig, TorchEnvRunner
 from zmesh.rl.envs import EnvFactory
 
@@ -31,7 +30,6 @@ class EnvRunnerGroup:
         resources: `num_cpus` and `num_gpus` for each actor.
         timeout_s: The time limit for one call, or None.
         replaces_failed: Also restart a runner after its environment raises an exception.
-        is_portable: Whether runners of the previous release would sample correctly.
 
     Attributes:
         restarts: The number of restarts so far.
@@ -47,7 +45,6 @@ class EnvRunnerGroup:
         resources: dict[str, Any],
         timeout_s: float | None = None,
         replaces_failed: bool = False,
-        is_portable: bool = False,
     ) -> None:
         self._make_arguments, self._seed = (replace(factory, num_workers=count), width, runner_config), seed
         self._timeout_s, self._replaces_failed = timeout_s, replaces_failed
@@ -59,7 +56,7 @@ class EnvRunnerGroup:
             else EnvRunner
         )
         self._class: Any = remote(self._kind).options(**resources)
-        self._count, self._gpus, self._is_portable = count, resources.get("num_gpus", 0), is_portable
+        self._count = count
         self._runners: list[Any] = []  # actors, or the one runner
         self._calls: list[tuple[str, tuple[Any, ...]]] = []  # each runner's latest call
         self._refs: list[ObjectRef[Any]] = []
@@ -77,9 +74,7 @@ class EnvRunnerGroup:
         key = (*self._seed.spawn_key, number, self.restarts)
         seed = np.random.SeedSequence(self._seed.entropy, spawn_key=key)
         if self._count:
-            pinned = same_release_options(self._count, self._gpus, self._is_portable)
-            actor_class = self._class.options(**pinned[number]) if pinned else self._class
-            return actor_class.remote(*self._make_arguments, seed, number)
+            return self._class.remote(*self._make_arguments, seed, number)
         return self._kind(*self._make_arguments, seed)
 
     def submit(self, method: str, *arguments: Any, per_runner: list[tuple[Any, ...]] | None = None) -> None:

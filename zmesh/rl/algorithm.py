@@ -49,7 +49,6 @@ from zmesh.rl._multi_agent.team import (
     policy_spaces,
 )
 from zmesh.rl._options import learner_resources, merged
-from zmesh.rl._placement import are_spaces_portable
 from zmesh.rl._runner import RunnerConfig
 from zmesh.rl._runner_group import ATTEMPTS_MAX, EnvRunnerGroup
 from zmesh.rl._seeding import GlobalGenerators
@@ -470,11 +469,8 @@ class Algorithm:
         options = self._options
         resources = {"num_cpus": cpus, "num_gpus": options["num_gpus_per_env_runner"]}
         restarts = options["restart_failed_env_runners"]
-        is_portable = not (runner_config.policy_agents or runner_config.callbacks) and all(
-            map(are_spaces_portable, self._spaces.values())
-        )
         return EnvRunnerGroup(
-            factory, count, width, runner_config, seed, resources, options["sample_timeout_s"], restarts, is_portable
+            factory, count, width, runner_config, seed, resources, options["sample_timeout_s"], restarts
         )
 
     def _cpu_share(self) -> float:

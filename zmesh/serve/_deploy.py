@@ -18,11 +18,9 @@ from zmesh._base.extras import require
 from zmesh._base.log import warn
 from zmesh._base.user_modules import is_user_file
 from zmesh._options.archives import files_of
-from zmesh._wire.versions import REPLICA_INPUT_CHECKS, offers
 from zmesh.exceptions import ActorDiedError, ActorError, ConfigError, MeshError
 from zmesh.serve._controller import bootstrap, rolling_update
 from zmesh.serve._controller.bootstrap import AppSpec
-from zmesh.serve._module_apps import choose_app as choose_app  # the pickles that `pack` makes import it here
 from zmesh.serve._module_apps import pack
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._system_actors import find_listener, this_host
@@ -202,7 +200,6 @@ def _has_outdated_replica(running: dict[str, Any]) -> bool:
         replica.is_outdated.remote()
         for deployment in running["deployments"].values()
         for _, replica in deployment["replicas"].values()
-        if offers(replica, REPLICA_INPUT_CHECKS)
     ]
     if calls and api.wait(calls, num_returns=len(calls), timeout=_OUTDATED_TIMEOUT_S)[1]:
         return True

@@ -19,7 +19,6 @@ import gc
 import importlib
 import inspect
 import logging
-import operator
 import sys
 import threading
 import types
@@ -30,7 +29,7 @@ from typing import Any, NamedTuple
 from zmesh._api import internal
 from zmesh._base.fingerprints import Fingerprinter, qualified_name
 from zmesh._base.log import warn
-from zmesh._base.pickling import Call, name_or
+from zmesh._base.pickling import Call
 from zmesh.exceptions import ConfigError, SerializationError
 from zmesh.serve._module_variables import (
     importable_modules,
@@ -54,13 +53,12 @@ Variables = dict[tuple[str, str], Any]  # {(module, variable): its value}
 
 
 class _Origin(NamedTuple):
-    """What the driver knows about an app. It is sent as a plain tuple, which earlier releases can load."""
+    """What the driver knows about an app."""
 
     names: tuple[tuple[str, str], ...]  # (module, variable) for each global that holds the app, in import order
     outline: Outline
     shared: tuple[str, ...]  # module globals whose objects a copy of the app would duplicate
     has_runtime_env: bool  # if so, a replica's import may differ on purpose
-    summaries: tuple[Any, ...]  # unused, but release 0.4.0 sends and expects it
 
 
 class PackedDeployment(NamedTuple):
@@ -98,11 +96,9 @@ def pack(plan: DeploymentPlan) -> PackedDeployment:
     if app is None:
         return PackedDeployment(blob, refs, comparable)
     has_runtime_env = bool(plan.options.ray_actor_options.get("runtime_env"))
-    origin = names, outline, tuple(map(".".join, shared)), has_runtime_env, ()
-    # Earlier releases lack `choose_app`, so they call `{}.get`, which returns the arguments unchanged.
-    choose = name_or("zmesh.serve._deploy", "choose_app", {}.get)
-    chosen = Call(operator.call, choose, origin, Call(internal.deserialize, blob))
-    return PackedDeployment(internal.serialize(Call(operator.getitem, chosen, slice(3)), name)[0], refs, comparable)
+    origin = _Origin(names, outline, tuple(map(".".join, shared)), has_runtime_env)
+    chosen = Call(_choose_app, origin, Call(internal.deserialize, blob))
+    return PackedDeployment(internal.serialize(chosen, name)[0], refs, comparable)
 
 
 def _serialize_with(plan: DeploymentPlan, variables: Variables) -> tuple[bytes, list[Any]]:
@@ -253,7 +249,7 @@ def _router_parts(router: Any) -> Iterator[tuple[str, Any]]:
             dependants += dependant.dependencies
 
 
-def choose_app(sent: tuple[Any, ...], loaded: tuple[Any, ...]) -> Arguments:
+def _choose_app(origin: _Origin, loaded: tuple[Any, ...]) -> Arguments:
     """Return a deployment's target and arguments with the app to serve. A replica calls this by unpickling.
 
     Args:
@@ -262,7 +258,7 @@ def choose_app(sent: tuple[Any, ...], loaded: tuple[Any, ...]) -> Arguments:
     Raises:
         ConfigError: The module's app lacks a guard that the driver's has, and there is no copy.
     """
-    origin, (target, args, kwargs, *more) = _Origin(*sent), loaded
+    target, args, kwargs, *more = loaded
     variables = more[0] if more else {}
     if origin.names:
         target = _choose_target(origin, target, variables)

@@ -16,7 +16,6 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._parallel.latch import Latch
-from zmesh._wire.versions import LISTENER_PORT_STATUS, offers
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.serve import schema
 from zmesh.serve._deploy import (
@@ -326,13 +325,8 @@ def _proxy_statuses() -> tuple[dict[str, ProxyStatus], list[str]]:
     """Return the status of each host that runs Serve, and the errors of those whose port is not open."""
     hostnames = {node["NodeID"]: node["NodeManagerHostname"] for node in cluster.nodes() if node["Alive"]}
     listeners = {host: listener for host in hostnames if (listener := find_listener(host)) is not None}
-    calls = {
-        host: listener.port_status.remote()
-        for host, listener in listeners.items()
-        if offers(listener, LISTENER_PORT_STATUS)
-    }
+    calls = {host: listener.port_status.remote() for host, listener in listeners.items()}
     ready = api.wait([*calls.values()], num_returns=len(calls), timeout=_PORT_STATUS_TIMEOUT_S)[0] if calls else []
-    # Listeners of earlier releases have no `port_status`, and are reported as healthy.
     proxies, errors = dict.fromkeys(listeners, ProxyStatus.HEALTHY), []
     for host, call in calls.items():
         error, is_draining = "its listener does not respond", False

@@ -18,7 +18,7 @@ from zmesh._runs.metrics import plain
 from zmesh.exceptions import ArgumentError, ConfigError
 from zmesh.train._execution.checkpoint_names import check_name
 from zmesh.train._execution.trial_files import TrialFiles
-from zmesh.train._execution.worker_group import REPORT
+from zmesh.train._execution.worker_group import REPORT, RankReport
 from zmesh.tune import reporting
 
 
@@ -73,10 +73,10 @@ class TrainSession:
         lend_dir: The directory for passing checkpoints as files if the driver and all ranks share a host, otherwise "".
         shards: This rank's shard of each dataset, by name.
         shared_resources: Resources of rank 0, such as the rendezvous store, that stay open until all ranks return.
-        are_peers_current: Whether all ranks are actors of zmesh 0.5 or later, whose callbacks make the same calls.
+        is_actor: Whether the rank is an actor, as opposed to the process that calls `fit`.
     """
 
-    are_peers_current = False
+    is_actor = False
     _files: TrialFiles | None = None  # set in the ranks of a Tune trial
 
     def __init__(
@@ -161,13 +161,11 @@ def report(
         raise ArgumentError(
             f"checkpoint must be a Checkpoint, such as Checkpoint.from_directory(path); got {checkpoint!r}"
         )
-    # The name is sent only if there is one, because controllers of earlier releases expect (metrics, checkpoint).
-    names = () if checkpoint_dir_name is None else (checkpoint_dir_name,)
-    if names:
+    if checkpoint_dir_name is not None:
         check_name(checkpoint_dir_name)
     session = current()
     if session is None:
-        if names:
+        if checkpoint_dir_name is not None:
             warn("train.ignored_option", "checkpoint_dir_name has no effect outside a trainer")
         reporting.report(dict(metrics), checkpoint)
         return
@@ -183,9 +181,8 @@ def report(
                 checkpoint = checkpoint.shared(session.replicas)
     if files is not None:
         files.flush()
-    session.checkpoint = (
-        session.collective_call(REPORT, (plain(dict(metrics)), checkpoint, *names)) or session.checkpoint
-    )
+    rank_report = RankReport(plain(dict(metrics)), checkpoint, checkpoint_dir_name)
+    session.checkpoint = session.collective_call(REPORT, rank_report) or session.checkpoint
 
 
 def _is_empty(path: str | None) -> bool:

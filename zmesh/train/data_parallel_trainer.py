@@ -21,7 +21,7 @@ from zmesh.train._execution.inline import OnReport, run_inline
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import TRIAL_SCRATCH, Result, RunRecorder
 from zmesh.train._execution.worker import RankWorker
-from zmesh.train._execution.worker_group import WorkerGroup, WorkerGroupConfig, WorkerGroupStatus
+from zmesh.train._execution.worker_group import RankReport, WorkerGroup, WorkerGroupConfig, WorkerGroupStatus
 from zmesh.train._types import TrainingFunction
 from zmesh.train.context import RankInfo
 from zmesh.train.datasets import DataConfig, Datasets
@@ -59,8 +59,7 @@ class DataParallelTrainer:
         {'sum': 1}
     """
 
-    # Tune pickles trainers, both for workers of other releases and into stored experiments. Keep the names of the
-    # instance attributes and of `_for_trial`.
+    # Tune stores pickled trainers, so the names of the instance attributes and of `_for_trial` are part of its format.
     def __init__(
         self,
         train_loop_per_worker: TrainingFunction,
@@ -118,7 +117,7 @@ class DataParallelTrainer:
         name = TrainableSpec(self._function).__name__
         # Under torchrun, only rank 0 writes results.
         if self._scaling.least == 0 and RankInfo.from_environment().rank > 0:
-            return Result({}, return_value=self._fit_inline(name, self._first, lambda *report: None))
+            return Result({}, return_value=self._fit_inline(name, self._first, lambda report: None))
         self._run.check_storage()
         run = RunRecorder(self._run, name, self._first)
         try:
@@ -227,12 +226,12 @@ def _loaded_on_call(function: Callable[..., Any], arguments: tuple[Any, ...]) ->
     """Return a function that unpickles the training function and its arguments, and calls it."""
     internal.check_module_variables(function)
     packed = internal.serialize((function, arguments), "the training function")  # its refs must be sent too
+    return partial(_load_and_call, packed)
 
-    def call() -> Any:  # pickled by value, so ranks of earlier releases can run it
-        loaded, values = internal.load_private_copy(lambda: internal.deserialize(packed[0]))
-        return loaded(*values)
 
-    return call
+def _load_and_call(packed: tuple[bytes, list[Any]]) -> Any:
+    function, arguments = internal.load_private_copy(lambda: internal.deserialize(packed[0]))
+    return function(*arguments)
 
 
 class _TuneReporter:
@@ -290,11 +289,9 @@ def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
     return ()
 
 
-def _report_inline(
-    group: WorkerGroup, run: RunRecorder, metrics: dict[str, Any], checkpoint: Checkpoint | None, *names: str
-) -> None:
-    group.report(metrics, [checkpoint], time.monotonic(), time.time())
-    run.on_report([metrics], names)
+def _report_inline(group: WorkerGroup, run: RunRecorder, report: RankReport) -> None:
+    group.report(report.metrics, [report.checkpoint], time.monotonic(), time.time())
+    run.on_report([report.metrics], [] if report.checkpoint_name is None else [report.checkpoint_name])
 
 
 def _worker_group_error(group: WorkerGroup, run: RunRecorder) -> WorkerGroupError:

@@ -154,9 +154,7 @@ def _length(dataset: Any) -> int:
 class _EveryNth:
     """Every n-th item of an iterable, starting at index `rank`."""
 
-    _name: str | None = None  # None if the driver runs an earlier release, which does not accept fingerprints
-
-    def __init__(self, dataset: Any, rank: int, size: int, name: str | None = None) -> None:
+    def __init__(self, dataset: Any, rank: int, size: int, name: str) -> None:
         self._dataset, self._rank, self._size, self._name = dataset, rank, size, name
         self._register_with_torch()
 
@@ -171,12 +169,7 @@ class _EveryNth:
 
     def __iter__(self) -> Iterator[Any]:
         items, session = iter(self._dataset), current()
-        if (
-            self._size > 1
-            and self._name is not None
-            and isinstance(session, _ActorSession)
-            and session.pid == os.getpid()
-        ):
+        if self._size > 1 and isinstance(session, _ActorSession) and session.pid == os.getpid():
             items = fingerprinted(items, partial(session.record_order, self._name))
         return (group[self._rank] for group in zip(*[items] * self._size, strict=False))
 

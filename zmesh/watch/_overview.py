@@ -21,7 +21,6 @@ from zmesh._wire.rows import (
     run_at,
 )
 from zmesh._wire.runs import DIED, FAILED, RUN, RUNS, name_objects
-from zmesh._wire.versions import reports_network_waits
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import FailureRow, FunctionRow, Now, Part, Wait
 
@@ -115,8 +114,8 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
 
 
 def _network_waits(rows: Sequence[Row]) -> list[dict[str, Any]]:
-    """Return each host's report of the workers that wait for data."""
-    return [row.stats["network_waits"] for row in of_type(HostInfo, rows) if reports_network_waits(row.stats)]
+    """Return each host's report of the workers that wait for data. A node without a network sends none."""
+    return [row.stats["network_waits"] for row in of_type(HostInfo, rows) if "network_waits" in row.stats]
 
 
 def _function_lookup(rows: Sequence[Row]) -> Callable[[bytes], str]:

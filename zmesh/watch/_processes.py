@@ -86,8 +86,6 @@ def job_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[JobRow]:
                 jobs[job["id"]] = job
     for job in jobs.values():
         del job["rank"]
-        # Remove credentials here, because nodes that run zmesh 0.2 send these fields without doing so.
-        job |= {key: redact(job[key]) for key in ("name", "command", "why", "tail")}
         times = {key: job[key] or None for key in ("started_s", "ended_s")}
         listed.append({**job, **times, "node_name": names.get(job["node"], "")})  # type: ignore[typeddict-item]
     for driver in of_type(DriverInfo, rows):

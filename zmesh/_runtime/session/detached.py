@@ -32,7 +32,6 @@ from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
-from zmesh._wire import versions
 from zmesh._wire.constraints import NODE, OWNER_ENVIRONMENT, SPREAD, amounts_of
 from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
 from zmesh._wire.messages import PENDING, STORED, Shape
@@ -61,11 +60,6 @@ def new_key(full_name: tuple[str, str], *, durable: bool) -> bytes:
 def name_hash(full_name: tuple[str, str]) -> bytes:
     """Return a one-byte hash of (namespace, name), which selects the hosts that replicate that name's records."""
     return bytes([zlib.crc32("\0".join(full_name).encode()) & 0xFF])
-
-
-def can_supervise(member: dict[str, Any]) -> bool:
-    """Return whether a node's zmesh version can move detached actors and placement groups to other nodes."""
-    return versions.supports(member.get("version", ""), versions.SUPERVISION)
 
 
 class RecordsInterface(Protocol):
@@ -324,26 +318,21 @@ class Detached:
         if not drain:
             return (host_of(shapes[0]) or home) if namespace.startswith("_") else home
         node = self._expected_host(shapes, home)
-        if node != home and drain == MOVE and not self._can_record(node, inputs):
+        if node != home and drain == MOVE and not self._can_record(inputs):
             # The actor cannot move without a replicated record. Start its owner on `home` rather than on the actor's
             # host, so that the owner survives that host and can restart the actor.
             return home
         return node
 
-    def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
-        """Return whether `node` can replicate the actor's creation request.
-
-        This depends on the node's zmesh version and on the size of the arguments.
-        """
+    def _can_record(self, inputs: Inputs) -> bool:
+        """Return whether an actor's arguments are ready, and small enough to replicate its creation request."""
         if inputs.deps:
             self._session.wait(inputs.deps, len(inputs.deps), ARGUMENTS_TIMEOUT_S)
         if any(entry.status == PENDING for entry in inputs.deps):
             return False
         locations = [entry.value for entry in inputs.deps if entry.status == STORED]
-        if sum(nbytes for _, nbytes, *_ in locations) > ORDER_BYTES_MAX // 2:
-            return False  # half of the size limit is reserved for the actor's files
-        members = self._session.status(brief=True)["members"]
-        return any(member["node"] == node.hex() and can_supervise(member) for member in members)
+        # Half of the size limit is reserved for the actor's files.
+        return bool(sum(nbytes for _, nbytes, *_ in locations) <= ORDER_BYTES_MAX // 2)
 
     def _expected_host(self, shapes: list[Shape], default: NodeID) -> NodeID:
         """Predict which node will run an actor, so that its owner can start there. Return `default` if unknown."""

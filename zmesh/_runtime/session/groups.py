@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._base.log import warn
 from zmesh._core.shapes import BUNDLE, GROUP_ID_BYTES, bundle_names, group_of
-from zmesh._runtime.session.detached import can_supervise, new_key, records_of
+from zmesh._runtime.session.detached import new_key, records_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._wire.constraints import is_label
@@ -78,9 +78,6 @@ class Groups:
         """Have a detached group outlive its node. Return why it cannot, or ""."""
         detached = self._session.actors.detached
         try:
-            members = self._session.status(brief=True).get("members", ())
-            if not all(can_supervise(one) for one in members if one["node"] == home.hex()):
-                return "it runs an earlier release"
             detached.call(detached.owner_on(home), "keep_group", order)
         except MeshError as error:
             return str(error)

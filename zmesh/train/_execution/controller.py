@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from zmesh._api import functions as api
@@ -16,7 +17,6 @@ from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.network import LOOPBACK
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._wire import versions
 from zmesh.actor import kill
 from zmesh.exceptions import (
     ActorDiedError,
@@ -32,19 +32,19 @@ from zmesh.train._execution.placement import (
     ProcessInfo,
     count_fitting_ranks,
     gpu_variables,
-    has,
     rank_infos,
     rank_order,
 )
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import RunRecorder
-from zmesh.train._execution.worker import BUSY, CLAIM, COLLECTIVE, ORDER, RAISED, RETURNED, RankWorker
+from zmesh.train._execution.worker import EventKind, RankWorker
 from zmesh.train._execution.worker_group import (
     BROADCAST,
     LIST_CHECKPOINTS,
     PREEMPTION,
     REPORT,
     FailureKind,
+    RankReport,
     WorkerGroup,
     WorkerGroupStatus,
 )
@@ -96,7 +96,6 @@ class TrainController:
             options["memory"] = bundle.pop("memory")
         self._actor_class = remote(worker).options(**options, resources=bundle)
         self._connects_ranks = worker.connects_ranks
-        self._can_close = False  # whether rank 0 has the method `close`
         self._placement_group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
         self._order_check = OrderCheck()
@@ -125,7 +124,7 @@ class TrainController:
                     self._check_capacity()
                     self._run.maintain()
                     self._progress.update()
-            if self._group.status == WorkerGroupStatus.FINISHED and self._can_close:
+            if self._group.status == WorkerGroupStatus.FINISHED:
                 api.wait([self._ranks[0].close.remote()], timeout=STOP_TIMEOUT_S)
         except BaseException:
             self._progress.hide()
@@ -135,12 +134,11 @@ class TrainController:
             self._stop()
             self._progress.finish()
 
-    def _enter_trial(self, processes: list[ProcessInfo]) -> None:
-        """Tell the ranks that they belong to a Tune trial, if they do. Those of earlier releases cannot be told."""
+    def _enter_trial(self) -> None:
+        """Tell the ranks that they belong to a Tune trial, if they do."""
         if (trial := reporting.current) is not None and trial.chdir_setting != "0":
             directory = trial.own_directory() if trial.chdir_setting == "1" else ""
-            ranks = [self._ranks[rank] for rank, info in enumerate(processes) if has(info, versions.RANK_TRIALS)]
-            api.get([rank.enter_trial.remote(directory) for rank in ranks])
+            api.get([rank.enter_trial.remote(directory) for rank in self._ranks])
 
     def _interrupt(self) -> None:
         """Interrupt all ranks and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
@@ -173,9 +171,8 @@ class TrainController:
             order = rank_order(processes)
             processes = [processes[index] for index in order]
             self._ranks = [actors[index] for index in order]
-            self._can_close = has(processes[0], versions.RANK_CLOSING)
-            if len({info["node"] for info in processes}) == 1:
-                processes = [info | {"address": LOOPBACK} for info in processes]
+            if len({info.node for info in processes}) == 1:
+                processes = [replace(info, address=LOOPBACK) for info in processes]
             elif self._connects_ranks:
                 self._check_network(processes)
             self._start_function(processes)
@@ -185,7 +182,7 @@ class TrainController:
             group.on_started(size, 1, time.monotonic())
             group.on_rank_failed(0, error, _failure_kind(error), time.monotonic())
             return
-        group.on_started(size, len({process["node"] for process in processes}), time.monotonic())
+        group.on_started(size, len({process.node for process in processes}), time.monotonic())
         self._capacity_checked_at, self._capacity = time.monotonic(), size
         self._initial_total_capacity = (
             count_fitting_ranks(self._scaling.bundle, "total") if size < group.config.max_ranks else size
@@ -194,43 +191,40 @@ class TrainController:
 
     def _check_network(self, processes: list[ProcessInfo]) -> None:
         """Raise if a host cannot connect to another. The frameworks would wait for up to 30 minutes instead."""
-        testers = {rank: info for rank, info in enumerate(processes) if has(info, versions.RANK_PORT_TESTS)}
-        hosts = {info["address"]: self._ranks[rank] for rank, info in testers.items()}
+        hosts = {info.address: self._ranks[rank] for rank, info in enumerate(processes)}
         endpoints = api.get([rank.open_test_port.remote(address) for address, rank in hosts.items()])
-        ranks = {info["node"]: rank for rank, info in testers.items()}.values()
+        ranks = {info.node: rank for rank, info in enumerate(processes)}.values()
         failures = api.get([self._ranks[rank].try_ports.remote(endpoints) for rank in ranks])
         for rank, failure in zip(ranks, failures, strict=True):
             if failure:
                 api.get([actor.ping.remote() for actor in self._ranks])  # if a rank has died, restart instead
                 raise TrainingFailedError(
-                    f"rank {rank} on {processes[rank]['address']} cannot connect to {failure}. Ranks connect to each "
+                    f"rank {rank} on {processes[rank].address} cannot connect to {failure}. Ranks connect to each "
                     "other directly, on ephemeral TCP ports (32768-60999 by default on Linux). Allow these between "
                     "the hosts, and run containers on the host's network instead of mapping ports"
                 )
 
     def _start_function(self, processes: list[ProcessInfo]) -> None:
         """Start the training function on all ranks."""
-        shared_variables = {"MASTER_ADDR": processes[0]["address"], "MASTER_PORT": str(processes[0]["port"])}
+        shared_variables = {"MASTER_ADDR": processes[0].address, "MASTER_PORT": str(processes[0].port)}
         # Without this variable, Lightning Fabric would start processes of its own.
         shared_variables["TORCHELASTIC_RUN_ID"] = self._run.name
         own_process = get_runtime_context().get_node_id(), os.getpid()
-        lend_dir = self._run.lend_dir if all(process["node"] == own_process[0] for process in processes) else ""
+        lend_dir = self._run.lend_dir if all(process.node == own_process[0] for process in processes) else ""
         checkpoint = self._latest_checkpoint(is_local=bool(lend_dir))
-        shards = self._datasets.shards(len(processes), nodes=[process["node"] for process in processes])
+        shards = self._datasets.shards(len(processes), nodes=[process.node for process in processes])
         self._order_check = OrderCheck()
-        is_current = all(has(process, versions.RANK_CALLBACK_CALLS) for process in processes)
-        if (processes[0]["node"], processes[0]["pid"]) != own_process:
-            self._enter_trial(processes)
-        options = {"are_peers_current": True} if is_current else {}
+        if (processes[0].node, processes[0].pid) != own_process:
+            self._enter_trial()
         refs = []
         for actor, rank_info, process in zip(self._ranks, rank_infos(processes), processes, strict=True):
             # Under zmesh.testing.mesh(), ranks are threads of the caller, whose environment must not change.
-            is_thread = (process["node"], process["pid"]) == own_process
+            is_thread = (process.node, process.pid) == own_process
             session_args = rank_info, self._run.name, checkpoint, self._run.replicas, lend_dir
             variables = (
                 {} if is_thread else rank_info.variables() | shared_variables | gpu_variables(processes, process)
             )
-            refs.append(actor.begin.remote(session_args, shards[rank_info.rank], variables, **options))
+            refs.append(actor.begin.remote(session_args, shards[rank_info.rank], variables))
         api.get(refs)
 
     def _reserve(self) -> PlacementGroup:
@@ -316,25 +310,25 @@ class TrainController:
             except Exception as error:  # a reported or returned value could not be pickled or unpickled
                 group.on_rank_failed(rank, error, FailureKind.EXCEPTION, now)
                 continue
-            if event == COLLECTIVE and payload[0] == LIST_CHECKPOINTS:
+            if event is EventKind.COLLECTIVE and payload[0] == LIST_CHECKPOINTS:
                 self._list_checkpoints(rank, is_local=payload[1])
-            elif event == COLLECTIVE:
+            elif event is EventKind.COLLECTIVE:
                 self._handle_collective(rank, *payload)
-            elif event == RETURNED:
+            elif event is EventKind.RETURNED:
                 group.on_rank_returned(rank, payload, now)
                 if group.status == WorkerGroupStatus.FINISHED:
                     self._order_check.check()
-            elif event == ORDER:
+            elif event is EventKind.ORDER:
                 self._order_check.add(rank, *payload)
                 self._calls[self._ranks[rank].advance.remote()] = rank
-            elif event == CLAIM:
+            elif event is EventKind.CLAIM:
                 if reporting.current is not None:
                     reporting.current.claim(payload)
                 self._calls[self._ranks[rank].advance.remote((None,))] = rank
-            elif event == BUSY:
+            elif event is EventKind.BUSY:
                 self._source_lines[rank] = payload
                 self._calls[self._ranks[rank].advance.remote()] = rank
-            elif event == RAISED:
+            elif event is EventKind.RAISED:
                 self._fetch_exception(rank, now)
         self._report_problems()
 
@@ -385,15 +379,15 @@ class TrainController:
         metrics: Sequence[dict[str, Any]] = ()
         reply = arguments[0] if call == BROADCAST else arguments if call == PREEMPTION else None
         if call == REPORT:
-            # Each argument is (metrics, checkpoint), followed by checkpoint_dir_name if the rank passed one.
-            names = [name for _, _, *optional in arguments for name in optional[:1]]
-            arguments = [report[:2] for report in arguments]
+            reports: list[RankReport] = arguments
+            names = [report.checkpoint_name for report in reports if report.checkpoint_name is not None]
             self._order_check.check()
-            for _, part in arguments:
+            parts = [report.checkpoint for report in reports]
+            for part in parts:
                 if part is not None:
                     part.own()
-            metrics = [rank_metrics for rank_metrics, _ in arguments]
-            if group.report(metrics[0], [part for _, part in arguments], time.monotonic(), time.time()):
+            metrics = [report.metrics for report in reports]
+            if group.report(metrics[0], parts, time.monotonic(), time.time()):
                 _log.info("more ranks now fit; restarting all ranks from the latest checkpoint")
             reply = checkpoint_of(group.trial.rows[-1])
         if group.status == WorkerGroupStatus.RUNNING:

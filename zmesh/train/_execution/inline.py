@@ -5,10 +5,10 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._runs.checkpoints import Checkpoint
-from zmesh.train._execution.worker_group import REPORT
+from zmesh.train._execution.worker_group import REPORT, RankReport
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 
-OnReport = Callable[..., None]  # takes the metrics, the checkpoint or None, and optionally its name
+OnReport = Callable[[RankReport], None]
 
 
 class _InlineSession(TrainSession):
@@ -25,8 +25,8 @@ class _InlineSession(TrainSession):
             torch.distributed.barrier()
         if call != REPORT:
             return None
-        self._on_report(*argument)
-        return argument[1]
+        self._on_report(argument)
+        return argument.checkpoint
 
     def broadcast(self, data: Any) -> Any:
         objects = [data]

@@ -18,7 +18,7 @@ class Fingerprint(NamedTuple):
 
     length: int
     order: bytes
-    contents: int | None = None  # a hash that ignores the order; earlier releases also send fingerprints without it
+    contents: int  # a hash that ignores the order
 
 
 class _ValuePickler(pickle.Pickler):
@@ -68,10 +68,9 @@ class OrderCheck:
 
     def add(self, rank: int, name: str, fingerprint: Fingerprint) -> None:
         """Record a rank's fingerprint of a dataset."""
-        if fingerprint.contents is not None:
-            key = name, fingerprint.length, fingerprint.contents
-            self._orders[key].setdefault(rank, set()).add(fingerprint.order)
-            self._changed.add(key)
+        key = name, fingerprint.length, fingerprint.contents
+        self._orders[key].setdefault(rank, set()).add(fingerprint.order)
+        self._changed.add(key)
 
     def check(self) -> None:
         """Raise ConfigError if the orders differ. Call it when all ranks have reached the same point."""

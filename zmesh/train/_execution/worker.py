@@ -1,6 +1,7 @@
 """The actor that runs one rank. The training function runs in a thread, and the controller polls with `advance`."""
 
 import contextlib
+import enum
 import os
 import socket
 import sys
@@ -18,7 +19,6 @@ from zmesh._base.user_modules import is_user_file
 from zmesh._runs import network
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.interrupt import interrupt, is_clean_exit
-from zmesh._wire import versions
 from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
 from zmesh.train._execution.order import Fingerprint
@@ -30,17 +30,6 @@ from zmesh.tune import reporting
 from zmesh.tune._execution.claims import Access
 from zmesh.tune._execution.host_folder import HostFolder
 
-# A rank sends events as (kind, payload). They are plain tuples of fixed strings, because the controller may run another
-# release.
-Event = tuple[str, Any]
-COLLECTIVE = "meets"  # the function has entered a collective call; the payload is (call name, argument)
-RETURNED = "returned"  # the payload is the return value on rank 0, and None on the others
-RAISED = "raised"  # the controller fetches the exception with `RankWorker.error`
-BUSY = "busy"  # the function is still running; the payload is its current source line
-WAITING = "waiting"  # the reply to `RankWorker.ping`
-ORDER = "order"  # the payload is (dataset name, Fingerprint)
-CLAIM = "claim"  # the payload is a list of `Access`, which awaits a reply; sent only after `RankWorker.enter_trial`
-
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
 CLAIM_POLL_S = 0.1
 # No claim is answered during a collective call, in which the other ranks may be waiting for this one's thread.
@@ -49,8 +38,25 @@ CLAIM_PATIENCE_S = 10.0
 STOP = object()  # sent instead of a reply to interrupt a waiting rank
 
 
+class EventKind(enum.Enum):
+    """What a rank tells the controller."""
+
+    COLLECTIVE = enum.auto()  # the function has entered a collective call; the payload is (call name, argument)
+    RETURNED = enum.auto()  # the payload is the return value on rank 0, and None on the others
+    RAISED = enum.auto()  # the controller fetches the exception with `RankWorker.error`
+    BUSY = enum.auto()  # the function is still running; the payload is its current source line
+    WAITING = enum.auto()  # the reply to `RankWorker.ping`
+    ORDER = enum.auto()  # the payload is (dataset name, Fingerprint)
+    CLAIM = enum.auto()  # the payload is a list of `Access`, which awaits a reply; sent only in a Tune trial
+
+
+Event = tuple[EventKind, Any]  # (kind, payload)
+
+
 class _ActorSession(TrainSession):
     """A session that makes collective calls through the controller."""
+
+    is_actor = True
 
     def __init__(self, *session_args: Any) -> None:
         super().__init__(*session_args)
@@ -63,19 +69,19 @@ class _ActorSession(TrainSession):
         self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
 
     def record_order(self, name: str, fingerprint: Fingerprint) -> None:
-        self.events.put((ORDER, (name, fingerprint)))
+        self.events.put((EventKind.ORDER, (name, fingerprint)))
 
     def announce(self, accesses: list[Access]) -> None:
         """Wait until the controller permits file accesses. Any thread may call it."""
         granted = threading.Event()
-        self.events.put((CLAIM, (accesses, granted)))
+        self.events.put((EventKind.CLAIM, (accesses, granted)))
         while not (self.is_stopping or (self.is_waiting and time.monotonic() > self._waiting_since + CLAIM_PATIENCE_S)):
             if granted.wait(CLAIM_POLL_S):
                 return
 
     def collective_call(self, call: str, argument: Any) -> Any:
         self._waiting_since, self.is_waiting = time.monotonic(), True
-        self.events.put((COLLECTIVE, (call, argument)))
+        self.events.put((EventKind.COLLECTIVE, (call, argument)))
         reply = self.replies.get()
         self.is_waiting = False
         if reply is STOP:
@@ -120,16 +126,15 @@ class RankWorker:
         address = network.local_address(own_node["NodeManagerAddress"], peers)
         gpus = get_gpu_ids()
         is_mig = any(str(gpu).startswith("MIG-") for gpu in gpus)  # CUDA shows a process only one MIG device of a GPU
-        return {
-            "node": own_node["NodeID"],
-            "address": address,
-            "port": network.free_port(address),
-            "protocol": versions.RANK_PROTOCOL,
-            "pid": os.getpid(),
-            "gpus": gpus,
-            "gpu_variables": ["CUDA_VISIBLE_DEVICES", *({"HIP_VISIBLE_DEVICES"} & os.environ.keys())],
-            "can_share_gpus": self.shares_gpus and not is_mig and not _has_opened_gpu_driver(),
-        }
+        return ProcessInfo(
+            node=own_node["NodeID"],
+            address=address,
+            port=network.free_port(address),
+            pid=os.getpid(),
+            gpus=gpus,
+            gpu_variables=["CUDA_VISIBLE_DEVICES", *({"HIP_VISIBLE_DEVICES"} & os.environ.keys())],
+            can_share_gpus=self.shares_gpus and not is_mig and not _has_opened_gpu_driver(),
+        )
 
     def open_test_port(self, address: str) -> tuple[str, int]:
         """Listen on an ephemeral port until `begin`, without reading from it. Return (address, port)."""
@@ -157,7 +162,6 @@ class RankWorker:
         session_args: tuple[RankInfo, str, Checkpoint | None, int, str],
         shards: dict[str, Any],
         variables: dict[str, str],
-        are_peers_current: bool = False,
     ) -> None:
         """Start the training function in a thread.
 
@@ -165,7 +169,6 @@ class RankWorker:
             session_args: The rank_info, name, checkpoint, replicas and lend_dir arguments of `TrainSession`.
             shards: This rank's shard of each dataset, by name.
             variables: Environment variables to set.
-            are_peers_current: See `TrainSession`.
         """
         os.environ.update(variables)
         if self._test_listener is not None:
@@ -178,7 +181,6 @@ class RankWorker:
             if address == network.LOOPBACK:  # across hosts, NCCL may find a faster interface by itself
                 os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
         self._session = _ActorSession(*session_args, shards)
-        self._session.are_peers_current = are_peers_current
         self._thread = threading.Thread(target=self._run_function, name="rank", daemon=True)
         self._thread.start()
         self._has_started = True
@@ -196,10 +198,10 @@ class RankWorker:
             value = self.function(*self._arguments)
             if session._files is not None:
                 session._files.flush()
-            event = RETURNED, value if session.rank_info.rank == 0 else None
+            event = EventKind.RETURNED, value if session.rank_info.rank == 0 else None
         except BaseException as error:  # raised again by the method `error`
             self._error = error
-            event = RETURNED if is_clean_exit(error) else RAISED, None
+            event = EventKind.RETURNED if is_clean_exit(error) else EventKind.RAISED, None
         session.is_stopping = True
         leave_session(session)
         session.events.put(event)
@@ -214,8 +216,8 @@ class RankWorker:
         try:
             kind, payload = self._session.events.get(timeout=HEARTBEAT_S)
         except Empty:
-            return BUSY, self._current_line()
-        if kind == CLAIM:
+            return EventKind.BUSY, self._current_line()
+        if kind is EventKind.CLAIM:
             payload, self._sent_claim = payload
         return kind, payload
 
@@ -236,7 +238,7 @@ class RankWorker:
 
     def ping(self) -> Event:
         """Confirm that a rank that is waiting for the others is alive."""
-        return WAITING, None
+        return EventKind.WAITING, None
 
     def _current_line(self) -> str:
         """Return the innermost line of user code that the training function is executing."""

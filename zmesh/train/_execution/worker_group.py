@@ -16,7 +16,7 @@ from zmesh.tune._execution.session import checkpoint_of, elapsed_of
 from zmesh.tune._study import MAX_HOST_LOSSES
 from zmesh.tune.experiment import Trial
 
-# The names of the collective calls. Ranks send them to the controller, which may run another release.
+# The names of the collective calls. Errors show them.
 REPORT, BARRIER, BROADCAST = "train.report()", "collective.barrier()", "collective.broadcast_from_rank_zero()"
 PREEMPTION = "train.get_preemption_info()"
 # Sent like a collective call, but answered at once for one rank.
@@ -27,6 +27,14 @@ LIST_CHECKPOINTS = "train.get_all_reported_checkpoints()"
 ROOT_CAUSE_WAIT_S = 0.5
 ROOT_CAUSE_WAIT_MULTI_HOST_S = 3.0
 STALL_WARNING_S = 300.0  # warn about a rank that keeps the others waiting for longer than validating or saving takes
+
+
+class RankReport(NamedTuple):
+    """The argument of a rank's REPORT call."""
+
+    metrics: dict[str, Any]
+    checkpoint: Checkpoint | None
+    checkpoint_name: str | None
 
 
 class WorkerGroupStatus(Enum):

@@ -65,7 +65,7 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
     def _files_to_report(self, folder: str) -> set[str]:
         """Return the names of the files that this run has saved, and that no lower rank sees."""
         session, rank = current(), get_context().get_world_rank()
-        if not (session and session.are_peers_current and distributed.is_initialized()):
+        if not (session and session.is_actor and distributed.is_initialized()):
             return set() if rank else set(files_below(folder))
         collective.barrier()  # other ranks may still be writing
         names = {name for name, version in _versions(folder).items() if version not in self._earlier}

@@ -6,7 +6,6 @@ destroyed the group, all operations of the others raise RuntimeError. To recover
 """
 
 import contextlib
-import importlib
 import os
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -108,23 +107,15 @@ def create_collective_group(
     # The timeout should include neither the start of an actor nor its import of torch.
     api.get([actor.__zmesh_call__.remote(lambda _: gloo_available()) for actor in actors])
     scope = EXPLICIT_SCOPE_PREFIX + os.urandom(8)
-
-    def init(_: object, *arguments: Any) -> None:  # sent by value, because the actor's release may lack `_init`
-        module = importlib.import_module("zmesh.util.collective")
-        if hasattr(module, "_init"):
-            module._init(scope, *arguments)
-        else:
-            module.init_collective_group(*arguments)
-
     calls = [
-        actor.__zmesh_call__.remote(init, world_size, rank, backend, group_name, gloo_timeout)
+        actor.__zmesh_call__.remote(_init_in_actor, scope, world_size, rank, backend, group_name, gloo_timeout)
         for actor, rank in zip(actors, ranks, strict=True)
     ]
     api.get(calls)
 
 
-def _init_in_actor(_: object, *arguments: Any) -> None:  # drivers of zmesh 0.3 refer to this function by name
-    init_collective_group(*arguments)
+def _init_in_actor(_: object, *arguments: Any) -> None:
+    _init(*arguments)
 
 
 def destroy_collective_group(group_name: str = "default") -> None:

@@ -19,7 +19,7 @@ from zmesh.exceptions import ActorError, LocalProtocolError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._liveness import ACTOR_OPTIONS
-from zmesh.util.collective._rendezvous import TOKEN_BYTES, Rendezvous
+from zmesh.util.collective._rendezvous import Rendezvous
 from zmesh.util.collective.types import Backend
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -28,6 +28,7 @@ FAILURE_GRACE_S = 3.0
 JOIN_RETRY_S = 0.05  # the pause between attempts to join while the previous rendezvous actor exits
 NCCL_POLL_S = 0.0002
 OPERATION_TIMEOUT = timedelta(seconds=network.COLLECTIVE_TIMEOUT_S)
+TOKEN_BYTES = 8
 SLOW_WARNING_S = 300.0  # warn about an operation that takes longer
 
 
@@ -38,15 +39,15 @@ class Group:
         context = get_runtime_context()
         scope = scope or (context.get_job_id() if context.namespace == DEFAULT_NAMESPACE else "namespace").encode()
         self.name, self.size, self.rank, self.backend = name, size, rank, backend
-        self._timeout_s, self._token = timeout_s, os.urandom(TOKEN_BYTES) + scope
+        self._timeout_s, self._token = timeout_s, os.urandom(TOKEN_BYTES)
         self._resources = contextlib.ExitStack()
         self._error = ""
         self._transport: Any = None
         self._actor: Any = None
         try:
-            supports_scopes = self._join()
+            self._join(scope)
             self._connect()
-            if supports_scopes and self._spans_programs():
+            if self._spans_programs():
                 warn(
                     "collective.several_programs",
                     f"the collective group {name!r} has members of several programs, because none of them completed "
@@ -57,8 +58,8 @@ class Group:
             self.leave(f"rank {rank} could not connect: {error!r}")
             raise
 
-    def _join(self) -> bool:
-        """Register with the rendezvous actor, and return whether that actor's release supports scopes."""
+    def _join(self, scope: bytes) -> None:
+        """Register with the rendezvous actor."""
         # The affinity is soft, because the node of a remote client runs no actors.
         this_node = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), soft=True)
         factory: Any = remote(Rendezvous).options(
@@ -70,8 +71,8 @@ class Group:
                 self._actor = factory.options(**ACTOR_OPTIONS).remote()
                 connection = self._actor.stay.remote(self._token)
                 connection.future()  # marks its error as handled
-                supports_scopes = api.get(
-                    self._actor.join.remote(self._token, [connection], self.rank, self.size, str(self.backend))
+                api.get(
+                    self._actor.join.remote(self._token, scope, [connection], self.rank, self.size, str(self.backend))
                 )
                 break
             except ActorError:
@@ -79,7 +80,6 @@ class Group:
                     raise
                 time.sleep(JOIN_RETRY_S)
         self._failure: futures.Future[str] = self._actor.failure.remote(self._token).future()
-        return bool(supports_scopes)
 
     def _spans_programs(self) -> bool:
         return bool(api.get(self._actor.spans_programs.remote(self._token)))

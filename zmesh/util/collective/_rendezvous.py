@@ -18,7 +18,6 @@ from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
 
-TOKEN_BYTES = 8  # a token is this many random bytes followed by the scope, which is empty for a member of zmesh 0.3
 # The scope prefix for members that were passed to `create_collective_group`. They never merge with another scope.
 EXPLICIT_SCOPE_PREFIX = b"listed:"
 MERGE_DELAY_S = 30.0
@@ -63,15 +62,10 @@ class Rendezvous:
         await self._departures[token].wait()
         del self._departures[token]
 
-    async def join(self, token: bytes, stay: list[Any], rank: int, size: int, backend: str) -> bool:
-        """Add a member to the group that is forming. `stay` is a list with the ref of the member's `stay` call.
-
-        Returns:
-            True. The actor of zmesh 0.3, which ignores scopes and lacks `spans_programs`, returns None.
-        """
+    async def join(self, token: bytes, scope: bytes, stay: list[Any], rank: int, size: int, backend: str) -> None:
+        """Add a member to the group that is forming. `stay` is a list with the ref of the member's `stay` call."""
         if self._is_exiting:
             await asyncio.Future()  # block until this actor exits; the caller then retries with a new one
-        scope = token[TOKEN_BYTES:]
         self._latest = {key: group for key, group in self._latest.items() if group.is_forming}
         group = self._latest.setdefault(scope, _Membership(size, backend, scope))
         if rank in group.ranks or (size, backend) != (group.size, group.backend):
@@ -85,19 +79,17 @@ class Rendezvous:
         self._members[token] = group, rank
         self._monitors[token] = asyncio.create_task(self._monitor(token, stay[0]))
         group.joined_at = time.monotonic()
-        return True
 
     def _merge(self, group: _Membership, *, is_last_chance: bool) -> None:
         """Complete a group by merging it with groups of other scopes, if that is possible and the delay has passed."""
         parts, ranks = [group], set(group.ranks)
         for other in self._latest.values():
             is_compatible = (other.size, other.backend) == (group.size, group.backend)
-            if other.is_forming and is_compatible and ranks.isdisjoint(other.ranks):
-                scopes = [part.scope for part in (*parts, other) if part.scope]
-                if len(scopes) == 1 or not any(scope.startswith(EXPLICIT_SCOPE_PREFIX) for scope in scopes):
-                    parts.append(other)
-                    ranks |= other.ranks
-        spans_programs = sum(bool(part.scope) for part in parts) > 1
+            is_listed = any(part.scope.startswith(EXPLICIT_SCOPE_PREFIX) for part in (group, other))
+            if other.is_forming and is_compatible and not is_listed and ranks.isdisjoint(other.ranks):
+                parts.append(other)
+                ranks |= other.ranks
+        spans_programs = len(parts) > 1
         is_due = is_last_chance or time.monotonic() - max(part.joined_at for part in parts) >= MERGE_DELAY_S
         if len(ranks) < group.size or (spans_programs and not is_due):
             return
