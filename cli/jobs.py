@@ -201,12 +201,11 @@ def _fetch(
     """Fetch a job's files. Return whether all have arrived, or None if no host has its directory."""
     from zmesh._api import job_files
     from zmesh._base.plural import plural
-    from zmesh._jobs.record import RETURNS_FILES
 
     if record is None:
         fetched = job_files.fetch(job_id)
     else:
-        root = record.order.metadata.get(RETURNS_FILES, "")
+        root = record.order.upload.root if record.order.upload else ""
         fetched = job_files.fetch(
             job_id, record.attempt, record.order.submitted_s, node, root, has_succeeded=record.exit_code == 0
         )
@@ -220,9 +219,7 @@ def _fetch(
 
 
 def _may_have_files(record: "Record") -> bool:
-    from zmesh._jobs.record import RETURNS_FILES
-
-    return RETURNS_FILES in record.order.metadata and bool(record.started_s or record.earlier)
+    return record.order.upload is not None and bool(record.started_s or record.earlier)
 
 
 def _exit_code(record: "Record") -> int:
@@ -273,7 +270,6 @@ def run(name: str, detach: bool, **options: Any) -> None:
     """
     from zmesh._api import internal
     from zmesh._jobs.client import JobNotFoundError, new_id
-    from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR
 
     jobs = _jobs(name)
     if detach:
@@ -288,7 +284,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     is_remote = bool(internal.node_info().relay)
     advice = f"run `zmesh job fetch {job_id}` for any files that are still on its host"
     try:
-        _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if has_separate_stderr else FOLLOWED: "1"}, **options)
+        _submit(jobs, job_id=job_id, is_followed=True, has_separate_stderr=has_separate_stderr, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
         print_output(jobs, job_id, follow=True, consume=True)
         exit_code = _finish(job_id, jobs.wait(job_id), advice, allows_conflicts=options["working_dir"] is not None)

@@ -37,7 +37,7 @@ LIBRARIES = {
         "tests/train/",
     ),
     "rl": ("zmesh/rl/", "docs/libraries/rl.md", "docs/examples/rl_", "tests/rl/"),
-    "jobs": ("zmesh/_jobs/", "zmesh/_detached/", "zmesh/job_submission.py", "tests/jobs/"),
+    "jobs": ("zmesh/_jobs/", "zmesh/_detached/", "zmesh/_replication/", "zmesh/job_submission.py", "tests/jobs/"),
     "memo": ("zmesh/_memo/", "zmesh/util/checkpoint.py", "docs/guides/caching.md", "tests/memo/"),
     "storage": ("tests/storage/",),
     "access": ("tests/access/",),

@@ -12,7 +12,6 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_repr
-from zmesh._jobs import environment as job_environment
 from zmesh._jobs.client import POLL_INTERVAL_S, Jobs, check_id, check_variables
 from zmesh._jobs.record import Record
 from zmesh._options import environments
@@ -127,7 +126,7 @@ class JobSubmissionClient:
 
         Args:
             must_respond: Whether to raise the error of a node that does not respond, instead of warning. Only URLs are
-                this strict, because released versions ignore any other address in a program that is connected.
+                this strict, because a connected program may pass any other address without using it.
         """
         address = redact(self._address)
         try:
@@ -262,7 +261,7 @@ class JobSubmissionClient:
 def _details(record: Record) -> JobDetails:
     order = record.order
     return JobDetails(
-        order.job_id,
+        order.id,
         order.command,
         JobStatus(record.state),
         record.why,
@@ -271,5 +270,5 @@ def _details(record: Record) -> JobDetails:
         dict(order.metadata),
         record.exit_code,
         record.node or None,
-        runtime_env=job_environment.decode(order.environment)[0],
+        runtime_env=order.runtime_env,
     )

@@ -48,7 +48,7 @@ MODULES = {
     "task-errors": ("zmesh._runtime.values.task_errors",),
     "folder": ("zmesh._memo.folder",),
     "memo": ("zmesh._memo.calls",),
-    "job": ("zmesh._jobs.record",),
+    "job": ("zmesh._jobs.upgrade", "zmesh._jobs.record"),
     "checkpoint": ("zmesh._runs.checkpoints",),
     "run-result": ("zmesh._runs.results",),
     "run-settings": ("zmesh._runs.settings",),

@@ -11,7 +11,7 @@ from tests.hosts.namespaces import why_not
 from tests.hosts.workloads import Job
 from tests.processes import gone
 from tests.until import until
-from zmesh._jobs.record import ranked
+from zmesh._replication.record import ranked
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 

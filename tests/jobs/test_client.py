@@ -8,13 +8,16 @@ import pytest
 from zmesh._api import cluster
 from zmesh._jobs import client, log_directory
 from zmesh._jobs.client import Jobs
-from zmesh._jobs.record import FAILED, LOST, TAIL_BYTES, Attempt, Order, Record, monitoring_row
+from zmesh._jobs.record import TAIL_BYTES, Attempt, Order, Record, monitoring_row
+from zmesh._replication.record import FAILED, LOST
 from zmesh.exceptions import ArgumentError
 
 
 def test_the_log_marks_lost_output_and_restarts_after_a_host_has_died(monkeypatch):
     earlier = (Attempt(0, 3, b"one", "its host left"),)
-    record = Record(Order("job", "", "true"), 1, state=FAILED, over=LOST, output=b"end\n", written=6, earlier=earlier)
+    record = Record(
+        Order("job", "", "true"), attempt=1, state=FAILED, over=LOST, output=b"end\n", written=6, earlier=earlier
+    )
     monkeypatch.setattr(Jobs, "find", lambda self, job_id: record)
     monkeypatch.setattr(cluster, "compatible_node_ids", list)
     monkeypatch.setattr(cluster, "_members", list)

@@ -1,6 +1,5 @@
-"""The encoding of durable actors and groups as job records, and a caller's search for an actor that has moved."""
+"""The records of durable actors and groups, and a caller's search for an actor that has moved."""
 
-import pickle
 from dataclasses import replace
 
 import pytest
@@ -9,51 +8,38 @@ from zmesh._base.validation import INT32_MAX
 from zmesh._core.actors.caller import KILLED
 from zmesh._detached import durable
 from zmesh._detached.relocation import HOME_TIMEOUT_S, RECORD_TIMEOUT_S, Dead, Found, Relocation
-from zmesh._jobs.record import Attempt, Order, Record
+from zmesh._runtime.session.detached import ActorRequest, GroupRequest
 from zmesh._wire.ids import NODE_ID_BYTES
 
 OLD_NODE, NEW_NODE = "01" * NODE_ID_BYTES, "02" * NODE_ID_BYTES
 OLD_ID, NEW_ID = bytes.fromhex(OLD_NODE) + b"actor", bytes.fromhex(NEW_NODE) + b"actor"
-ACTOR_ORDER = {"called": ("space", "name"), "spec": {"max_retries": 3}, "shapes": [{"CPU": 1}], "home": "creator"}
-GROUP_ORDER = {"group": b"group", "called": ("groups", "name"), "creation": ("name", "PACK", [{"CPU": 1}], b"")}
 
 
-def new_actor(order=ACTOR_ORDER):
-    return durable.encode_new_actor(OLD_ID, order, b"package", [b"\x0a", b"\x0b"], OLD_NODE, 5.0)
+def new_actor(max_restarts=3):
+    fields = {
+        "spec": {"max_retries": max_restarts},
+        "full_name": ("space", "name"),
+        "shapes": [{"CPU": 1}],
+        "home": b"",
+    }
+    request = ActorRequest(**dict.fromkeys(ActorRequest._fields) | fields)
+    return durable.new_actor(OLD_ID, request, b"package", [b"argument"], OLD_NODE, 5.0)
 
 
-@pytest.mark.parametrize(("max_restarts", "encoded"), [(3, 3), (-1, INT32_MAX)])
-def test_an_actor_is_encoded_in_the_released_format(max_restarts, encoded):
-    key, name = durable.record_id(OLD_ID), durable.record_name(("space", "name"))
-    metadata = {"shapes": '[{"CPU": 1}]', "nested": "0a 0b"}
-    order = Order(key, name, "actor", encoded, 0, "", b"package", {}, "creator", metadata, 5.0)
-    expected = Record(order, node=OLD_NODE, state="RUNNING", started_s=5.0, output=OLD_ID)
-    assert new_actor(ACTOR_ORDER | {"spec": {"max_retries": max_restarts}}) == expected
-    assert durable.encode_actor_progress(NEW_ID, 2)._asdict() == {"output": NEW_ID, "written": 2}
+@pytest.mark.parametrize(("max_restarts", "limit"), [(3, 3), (-1, INT32_MAX)])
+def test_an_interrupted_actor_loses_its_id_and_keeps_the_count_of_its_restarts(max_restarts, limit):
+    actor = new_actor(max_restarts)
+    assert (actor.actor_id, actor.running_on, actor.restarts_left) == (OLD_ID, OLD_NODE, limit)
+    actor = actor.changed(owner_restarts=2).interrupted("its host died").changed(attempt=1, state="PENDING")
+    assert (actor.actor_id, actor.running_on, actor.restarts_left) == (b"", "", limit - 3)
 
 
-def test_a_group_is_encoded_in_the_released_format():
-    key, name = durable.record_id(b"group"), durable.record_name(("groups", "name"))
-    order = Order(key, name, "group", INT32_MAX, 0, package=pickle.dumps(GROUP_ORDER), submitted_s=5.0)
-    expected = Record(order, node=OLD_NODE, state="RUNNING", started_s=5.0)
-    assert durable.encode_new_group(b"group", GROUP_ORDER, OLD_NODE, 5.0) == expected
-    assert durable.encode_group_progress({0: "a", 1: "b", 2: "a"}) == (b'{"a":[0,2],"b":[1]}', 0)
-
-
-def test_decoding_an_actor_restores_what_was_encoded():
-    actor = durable.decode(new_actor())
-    assert (actor.actor_id, actor.shapes, actor.pinned_ids) == (OLD_ID, [{"CPU": 1}], [b"\x0a", b"\x0b"])
-    assert (actor.running_on, actor.restarts_left, actor.package) == (OLD_NODE, 3, b"package")
-    assert durable.decode(new_actor().changed(state="PENDING")).running_on == ""
-
-
-def test_a_group_remembers_its_last_complete_placement():
-    record = durable.encode_new_group(b"group", GROUP_ORDER, OLD_NODE, 5.0)
-    outputs = b'{"a":[0,1]}', b'{"a":[1],"b":[0]}', b'[0],"c":[1]}', b""
-    earlier = tuple(Attempt(number, 0, output, "") for number, output in enumerate(outputs))
-    assert durable.decode(record).previous_nodes == {}
-    group = durable.decode(record.changed(earlier=earlier))
-    assert (group.previous_nodes, group.order()) == ({0: "b", 1: "a"}, GROUP_ORDER)
+def test_an_interrupted_group_keeps_its_request_and_placement():
+    request = GroupRequest(b"group", "name", "PACK", [{"CPU": 1}] * 2, b"")
+    group = (
+        durable.new_group(request, OLD_NODE, 5.0).changed(bundle_nodes={0: "b", 1: "a"}).interrupted("its host died")
+    )
+    assert (group.bundle_nodes, group.request()) == ({0: "b", 1: "a"}, request)
 
 
 def step(relocation, waited_s, record, hosts, *, has_instance_ended=False):
@@ -61,7 +47,7 @@ def step(relocation, waited_s, record, hosts, *, has_instance_ended=False):
 
 
 def test_a_search_waits_without_a_limit_until_the_record_names_an_id_on_a_live_node():
-    relocation, record = Relocation(is_durable=True), durable.decode(new_actor())
+    relocation, record = Relocation(is_durable=True), new_actor()
     for waited_s, actor_id in (0.0, OLD_ID), (1000.0, b""):
         assert step(relocation, waited_s, replace(record, actor_id=actor_id), [NEW_NODE]) is None
     assert step(relocation, 2000.0, replace(record, actor_id=NEW_ID), [NEW_NODE]) == Found(NEW_ID)
@@ -69,7 +55,7 @@ def test_a_search_waits_without_a_limit_until_the_record_names_an_id_on_a_live_n
 
 @pytest.mark.parametrize(("has_instance_ended", "expected"), [(False, Found(OLD_ID)), (True, None)])
 def test_the_known_id_is_reused_only_if_its_instance_has_not_ended(has_instance_ended, expected):
-    relocation, record = Relocation(is_durable=True), durable.decode(new_actor())
+    relocation, record = Relocation(is_durable=True), new_actor()
     assert step(relocation, 0.0, record, [OLD_NODE], has_instance_ended=has_instance_ended) == expected
 
 
@@ -83,13 +69,13 @@ def test_the_known_id_is_reused_only_if_its_instance_has_not_ended(has_instance_
     ],
 )
 def test_a_search_ends_with_the_cause_of_death_in_the_record(fields, why):
-    record = durable.decode(new_actor().changed(**fields))
+    record = new_actor().changed(**fields)
     assert step(Relocation(is_durable=True), 0.0, record, [OLD_NODE]) == Dead(why)
 
 
 def test_a_search_times_out_after_the_record_was_last_seen():
     relocation = Relocation(is_durable=True)
-    assert step(relocation, 100.0, durable.decode(new_actor()), [NEW_NODE]) is None
+    assert step(relocation, 100.0, new_actor(), [NEW_NODE]) is None
     assert step(relocation, 100.0 + RECORD_TIMEOUT_S, None, [NEW_NODE]) is None
     assert step(relocation, 101.0 + RECORD_TIMEOUT_S, None, [NEW_NODE]) == Dead("")
 

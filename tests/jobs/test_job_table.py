@@ -4,8 +4,10 @@ import random
 
 import pytest
 
-from zmesh._jobs.job_table import IDLE_PROBES_MAX, JobTable, Member
-from zmesh._jobs.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEEDED, Order, Record, Run, merged, ranked
+from zmesh._jobs.job_table import JobTable
+from zmesh._jobs.record import Order, Record
+from zmesh._replication.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEEDED, Run, merged, ranked
+from zmesh._replication.table import IDLE_PROBES_MAX, Member
 
 HOSTS = ["a", "b", "c", "d", "e"]
 
@@ -226,7 +228,7 @@ def test_merging_records_gives_the_same_result_in_any_order(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("hands_over", [True, False])
-def test_a_rolling_upgrade_uses_up_no_restart(seed: int, hands_over: bool) -> None:
+def test_restarting_one_host_after_another_uses_up_no_restart(seed: int, hands_over: bool) -> None:
     mesh = Mesh(seed)
     mesh.duration_s = 1e6
     mesh.submit("job", restarts=1)
@@ -254,7 +256,7 @@ def step_alone(record: Record, *other_pythons: str) -> Record:
     table = JobTable("b")
     table.merge([record])
     table.mark_leaving(["a"])
-    table.step({"b": Member({"CPU": 1.0}, {"CPU": 1.0})}, [], 9.0, other_pythons)
+    table.step({"b": Member({"CPU": 1.0}, {"CPU": 1.0})}, [], 9.0, other_pythons=other_pythons)
     return table.records["job"]
 
 

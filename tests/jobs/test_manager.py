@@ -1,5 +1,6 @@
 """The files of a job manager: logs, job directories, and the saved records from which it resumes."""
 
+import json
 import os
 import pathlib
 import random
@@ -10,14 +11,17 @@ from unittest import mock
 
 import pytest
 
-from zmesh._jobs import job_table, log_directory, record_files, streams
-from zmesh._jobs.job_table import JobTable, Member, SyncReply
+from zmesh._jobs import log_directory, record_files, streams
+from zmesh._jobs.job_table import JobTable
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
 from zmesh._jobs.manager import JobManager
-from zmesh._jobs.record import CANCELLED, EXITED, LOST, Order, Record
+from zmesh._jobs.record import Order, Record, Upload
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._options import job_directories
-from zmesh.exceptions import ActorDiedError
+from zmesh._replication.record import CANCELLED, EXITED, LOST
+from zmesh._replication.table import RETENTION_S, Member, SyncReply
+from zmesh.exceptions import ActorDiedError, ConfigError
+from zmesh.util.checkpoint import Store
 
 
 def test_the_log_directory_of_a_killed_manager_is_removed(
@@ -47,6 +51,46 @@ def test_a_restarted_manager_resumes_jobs_from_the_saved_records(tmp_path: pathl
     assert second.records["job"].attempt == 1
     files.save({})
     assert RecordFiles(str(tmp_path / "node")).names() == []
+
+
+def store_order(tmp_path, fields):
+    """Replace the stored order of a job, and return the files of its host."""
+    RecordFiles(str(tmp_path / "node")).save({"job": Record(Order("job", "", "true"))})
+    Store(tmp_path / ".jobs/node/records/orders", keep=1).save("job", fields)
+    return RecordFiles(str(tmp_path / "node"))
+
+
+def test_the_settings_that_format_2_keeps_in_variables_and_metadata_become_fields(tmp_path):
+    variables = {
+        "USER": "me",
+        "_ZMESH_JOB_SCRIPTS": json.dumps({"run.sh": 7}),
+        "ZMESH_JOB_RUNTIME_ENV": json.dumps({"runtime_env": {"pip": ["six"]}, "for_tasks": True, "ray": True}),
+        "ZMESH_JOB_COPY": json.dumps(["/project", ["/data"], None]),
+    }
+    metadata = {"team": "a", "zmesh.separate_stderr": "1", "zmesh.returns_files": "/project"}
+    fields = {"job_id": "job", "name": "", "command": "true", "environment": variables, "metadata": metadata}
+    (record,) = store_order(tmp_path, fields).load()
+    assert record.order == Order(
+        "job",
+        "",
+        "true",
+        environment={"USER": "me"},
+        metadata={"team": "a"},
+        script_checksums={"run.sh": 7},
+        runtime_env={"pip": ["six"]},
+        is_env_for_tasks=True,
+        has_ray_semantics=True,
+        upload=Upload("/project", ["/data"], None),
+        is_followed=True,
+        has_separate_stderr=True,
+    )
+    RecordFiles(str(tmp_path / "other")).save({"job": record})
+    assert list(RecordFiles(str(tmp_path / "other")).load()) == [record]
+
+
+def test_an_order_in_a_newer_format_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="written by a newer release"):
+        list(store_order(tmp_path, {"format": record_files.FORMAT + 1}).load())
 
 
 def test_an_outdated_saved_record_does_not_fail_a_job_that_has_moved():
@@ -164,20 +208,20 @@ def test_a_supervisor_that_dies_before_reporting_the_start_uses_a_restart(
 
 def test_an_expired_job_is_listed_without_affecting_a_run_on_another_host():
     table = JobTable("a")
-    table.restore([STARTED], job_table.RETENTION_S, 0.0)
+    table.restore([STARTED], RETENTION_S, 0.0)
     assert "not resumed" in table.records["expired-job"].why
     assert table.merge([STARTED], "b").newer == []
     assert table.records["job"] == STARTED
 
 
 def test_a_finished_job_is_not_revived_after_its_record_was_evicted(monkeypatch):
-    monkeypatch.setattr(job_table, "RECORDS_MAX", 0)
+    monkeypatch.setattr("zmesh._replication.table.RECORDS_MAX", 0)
     table = JobTable("a")
     table.merge([STARTED.changed(over=EXITED, ended_s=2.0)])
     table.step(ALONE, [], 3.0)
     assert table.records == {}
     assert [record.over for record in table.merge([STARTED], "b").newer] == [EXITED]
-    table.step(ALONE, [], 3.0 + job_table.RETENTION_S)
+    table.step(ALONE, [], 3.0 + RETENTION_S)
     assert table.merge([STARTED], "b").newer == []
 
 

@@ -1,56 +1,50 @@
-"""Typed records of durable actors and placement groups, and their encoding as job records. No I/O.
-
-Supervisors replicate these records with the job table, and exchange them with the supervisors and programs of zmesh
-0.3. They are therefore encoded as job records, in a format that must not change. Only this module knows that format:
-
-    field of the job record     actor                                   placement group
-    order.command               "actor"                                 "group"
-    order.package               the result of `orders.pack`             the pickled creation request
-    order.metadata              its resource requests and pinned IDs
-    output                      its current ID                          the bundles on each node, as JSON
-    written                     its restarts under the current owner
+"""The replicated records of durable actors and placement groups. No I/O.
 
 An *attempt* is the time that an actor spends under one owner, or a group under one coordinator.
 """
 
-import json
 import pickle
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Self
 
 from zmesh._base.validation import INT32_MAX
-from zmesh._jobs.record import LOST, RUNNING, Order, Record, Run
-from zmesh._runtime.session.detached import name_hash
+from zmesh._replication.record import RUNNING, ReplicatedOrder, ReplicatedRecord
+from zmesh._runtime.session.detached import ActorRequest, GroupRequest, name_hash
 from zmesh._wire.ids import DURABLE_MARK, detached_key
 from zmesh._wire.messages import Shape
-
-_ACTOR, _GROUP = "actor", "group"
+from zmesh._wire.messages.actors import GROUPS
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
-class Durable:
-    """The state that the records of actors and placement groups have in common.
+class DurableOrder(ReplicatedOrder):
+    """Names a durable actor or group. Its `package` is the result of `orders.pack`, or a pickled `GroupRequest`.
 
     Attributes:
-        run: The record's ID and its current attempt.
-        running_on: The ID of the node on which this attempt has started, or "" if it is not running.
-        restarts_left: How many restarts this attempt may use. If negative, the attempt must not start.
-        is_killed: Whether a program has killed the actor or removed the group.
-        is_finished: Whether there will be no further attempt.
-        is_lost: Whether it has finished because its last attempt was lost with no restarts left.
-        why: Why it is pending or has finished, or "".
-        package: What is needed to recreate it. Empty if it has finished, and in the reply to a lookup.
+        namespace: The namespace of its name.
+        shapes: An actor's resource request, followed by the fallbacks. A group has none.
+        pinned_ids: The objects that the holders of the record must keep alive.
     """
 
-    run: Run
-    running_on: str
-    restarts_left: int
-    is_killed: bool
-    is_finished: bool
-    is_lost: bool
-    why: str
-    package: bytes
+    namespace: str
+    shapes: list[Shape] = field(default_factory=list)
+    pinned_ids: list[bytes] = field(default_factory=list)
+
+
+@dataclass(slots=True, frozen=True)
+class Durable(ReplicatedRecord):
+    """The record of a durable actor or placement group. `stop` says that a program has killed or removed it."""
+
+    order: DurableOrder
+
+    @property
+    def full_name(self) -> tuple[str, str]:
+        """Its (namespace, name)."""
+        return self.order.namespace, self.order.name
+
+    @property
+    def running_on(self) -> str:
+        """The ID of the node on which this attempt has started, or "" if it is not running."""
+        return self.node if self.state == RUNNING else ""
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
@@ -59,13 +53,28 @@ class DurableActor(Durable):
 
     Attributes:
         actor_id: Its ID under the current owner, or b"" until that owner has created it.
-        shapes: Its resource request, followed by the fallbacks.
-        pinned_ids: The objects that the holders of this record must keep alive.
+        owner_restarts: How often the current owner has restarted it.
+        earlier_restarts: How often all previous owners have.
     """
 
     actor_id: bytes
-    shapes: list[Shape]
-    pinned_ids: list[bytes]
+    owner_restarts: int = 0
+    earlier_restarts: int = 0
+
+    @property
+    def restarts_left(self) -> int:
+        """How many restarts this attempt may use. If negative, the attempt must not start."""
+        return self.order.restarts - (self.attempt - self.moved) - self.earlier_restarts
+
+    @property
+    def progress(self) -> tuple[int, ...]:
+        """The restarts by its owners."""
+        return self.owner_restarts, self.earlier_restarts
+
+    def interrupted(self, why: str) -> Self:
+        """Return the record without its current owner."""
+        restarts = self.earlier_restarts + self.owner_restarts
+        return replace(self, actor_id=b"", owner_restarts=0, earlier_restarts=restarts)
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
@@ -73,122 +82,60 @@ class DurableGroup(Durable):
     """The record of a detached placement group.
 
     Attributes:
-        previous_nodes: {bundle index: node ID} under the last previous coordinator that placed the group.
+        bundle_nodes: {bundle index: node ID} under the last coordinator that placed the group.
     """
 
-    previous_nodes: dict[int, str]
+    bundle_nodes: dict[int, str] = field(default_factory=dict)
 
-    def order(self) -> dict[str, Any]:
-        """Return the creation request, as built by `Groups.create`."""
-        order: dict[str, Any] = pickle.loads(self.package)
-        return order
-
-
-class Progress(NamedTuple):
-    """The encoded fields that change during an attempt."""
-
-    output: bytes
-    written: int
+    def request(self) -> GroupRequest:
+        """Return the creation request. The group must not have finished."""
+        request: GroupRequest = pickle.loads(self.order.package or b"")
+        return request
 
 
 def record_id(instance_id: bytes) -> str:
-    """Return the record ID for the ID of an actor or group. Its prefix, a hash of the name, selects the holders."""
+    """Return the record ID for the ID of an actor or group. It starts with the `id_prefix` of its name."""
     key = detached_key(instance_id).removeprefix(DURABLE_MARK)
     return f"{key[:1].hex()}/{key[1:].hex()}"
 
 
-def record_name(full_name: tuple[str, str]) -> str:
-    """Return the record name for a (namespace, name). It has the same prefix, and so holders, as the record ID."""
-    return f"{name_hash(full_name).hex()}/{full_name[0]}\0{full_name[1]}"
+def id_prefix(full_name: tuple[str, str]) -> str:
+    """Return the part of a record ID that selects its holders, given the record's (namespace, name)."""
+    return name_hash(full_name).hex()
 
 
-def name_of(record: Record) -> str:
-    """Return the name of a record's actor or group, without its namespace."""
-    return record.order.name.partition("\0")[2]
-
-
-def encode_new_actor(
-    actor_id: bytes, order: Mapping[str, Any], package: bytes, pinned_ids: list[bytes], node: str, now: float
-) -> Record:
+def new_actor(
+    actor_id: bytes, request: ActorRequest, package: bytes, pinned_ids: list[bytes], node: str, now: float
+) -> DurableActor:
     """Return the first record of an actor whose owner runs on `node`.
 
     Args:
-        order: The creation request, as built by `Detached.create`.
         package, pinned_ids: The results of `orders.pack`.
     """
-    max_restarts = order["spec"]["max_retries"]
-    job_order = Order(
+    namespace, name = request.full_name
+    max_restarts = request.spec["max_retries"]
+    order = DurableOrder(
         record_id(actor_id),
-        record_name(order["called"]),
-        _ACTOR,
+        name,
+        namespace=namespace,
         restarts=max_restarts if max_restarts > 0 else INT32_MAX,
-        num_cpus=0,
         package=package,
-        home=order.get("home", ""),
-        metadata={"shapes": json.dumps(order["shapes"]), "nested": " ".join(oid.hex() for oid in pinned_ids)},
+        home=request.home.hex(),
         submitted_s=now,
+        shapes=request.shapes,
+        pinned_ids=pinned_ids,
     )
-    return Record(job_order, node=node, state=RUNNING, started_s=now, output=actor_id)
+    return DurableActor(order, node=node, state=RUNNING, started_s=now, actor_id=actor_id)
 
 
-def encode_new_group(group_id: bytes, order: dict[str, Any], node: str, now: float) -> Record:
-    """Return the first record of a placement group that `node` coordinates. `order` is its creation request."""
-    job_order = Order(
-        record_id(group_id),
-        record_name(order["called"]),
-        _GROUP,
+def new_group(request: GroupRequest, node: str, now: float) -> DurableGroup:
+    """Return the first record of a placement group that `node` coordinates."""
+    order = DurableOrder(
+        record_id(request.group),
+        request.name,
+        namespace=GROUPS,
         restarts=INT32_MAX,
-        num_cpus=0,
-        package=pickle.dumps(order),
+        package=pickle.dumps(request),
         submitted_s=now,
     )
-    return Record(job_order, node=node, state=RUNNING, started_s=now)
-
-
-def encode_actor_progress(actor_id: bytes, restarts: int) -> Progress:
-    """Encode an actor's current ID, and how often its current owner has restarted it."""
-    return Progress(output=actor_id, written=restarts)
-
-
-def encode_group_progress(nodes: Mapping[int, str]) -> Progress:
-    """Encode the placement of a group, given as {bundle index: node ID}."""
-    # List each node only once, because a record keeps only 64 KiB of the outputs of earlier attempts.
-    bundles_by_node: dict[str, list[int]] = {}
-    for index, node in nodes.items():
-        bundles_by_node.setdefault(node, []).append(index)
-    return Progress(output=json.dumps(bundles_by_node, separators=(",", ":")).encode(), written=0)
-
-
-def is_group(record: Record) -> bool:
-    """Return whether a job record encodes a placement group rather than an actor."""
-    return record.order.command == _GROUP
-
-
-def decode(record: Record) -> DurableActor | DurableGroup:
-    """Return the actor or placement group that a job record encodes."""
-    restarts_used = record.attempt - record.moved + sum(attempt.written for attempt in record.earlier)
-    common: dict[str, Any] = {
-        "run": record.run,
-        "running_on": record.node if record.state == RUNNING else "",
-        "restarts_left": record.order.restarts - restarts_used,
-        "is_killed": record.stop,
-        "is_finished": record.is_finished,
-        "is_lost": record.over == LOST,
-        "why": record.why,
-        "package": record.order.package or b"",
-    }
-    if is_group(record):
-        return DurableGroup(**common, previous_nodes=_previous_nodes(record))
-    return DurableActor(
-        **common,
-        actor_id=record.output,
-        shapes=json.loads(record.order.metadata.get("shapes", "[]")),
-        pinned_ids=[bytes.fromhex(oid) for oid in record.order.metadata.get("nested", "").split()],
-    )
-
-
-def _previous_nodes(record: Record) -> dict[int, str]:
-    for attempt in reversed(record.earlier):
-        if attempt.output.startswith(b"{"):  # otherwise the output is empty, or its beginning was cut off
-            return {index: node for node, indexes in json.loads(attempt.output).items() for index in indexes}
-    return {}
+    return DurableGroup(order, node=node, state=RUNNING, started_s=now)

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from zmesh._core.shapes import host_of
 from zmesh._detached import durable
-from zmesh._detached.durable import DurableActor, DurableGroup
+from zmesh._detached.durable import Durable, DurableActor
 from zmesh._detached.relocation import RECORD_TIMEOUT_S
-from zmesh._jobs.record import COPIES, Record, merged, ranked
+from zmesh._replication.record import COPIES, merged, ranked
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages.actors import NAME_FIND, SUPERSEDED, SUPERVISORS
@@ -34,7 +34,7 @@ class Lookup:
     def __init__(self, session: Session) -> None:
         self._session = session
 
-    def find(self, instance_id: bytes, *, stop: bool = False) -> DurableActor | DurableGroup | None:
+    def find(self, instance_id: bytes, *, stop: bool = False) -> Durable | None:
         """Return the record of an actor or group, optionally marking it as killed. None if no host has it."""
         key = durable.record_id(instance_id)
         return next(iter(self._query(ranked(key, self._hosts()), key, stop=stop)), None)
@@ -50,9 +50,10 @@ class Lookup:
         Raises:
             GetTimeoutError: No host has taken it over in time.
         """
-        name = durable.record_name(full_name)
+        prefix = durable.id_prefix(full_name)
         for waited_s in poll_times():
-            if all(record.is_killed for record in self._query(ranked(name, self._hosts())[:HOSTS_QUERIED_MAX], name)):
+            hosts = ranked(prefix, self._hosts())[:HOSTS_QUERIED_MAX]
+            if all(record.stop for record in self._query(hosts, full_name)):
                 return False
             if self._session.actors.ask_name(NAME_FIND, *full_name):
                 return True
@@ -66,7 +67,7 @@ class Lookup:
         """Wait until a group has a coordinator, and return that node, or b"" if it was removed or gets none."""
         for waited_s in poll_times():
             record = self.find(group)
-            if record is not None and (record.is_finished or record.is_killed):
+            if record is not None and (record.is_finished or record.stop):
                 break
             # Without a record, query all nodes. An owner whose driver has exited cannot call supervisors, so it finds
             # no record even if the group exists.
@@ -84,20 +85,20 @@ class Lookup:
         self._session.check_open()
         return [host_of(total).hex() for total in self._session.core.victim.totals if total]
 
-    def _query(self, hosts: list[str], id_or_name: str, *, stop: bool = False) -> list[DurableActor | DurableGroup]:
+    def _query(self, hosts: list[str], id_or_name: str | tuple[str, str], *, stop: bool = False) -> list[Durable]:
         """Return the merged replies of the first COPIES hosts that have such records; see `DetachedTable.request`."""
         session, holders = self._session, 0
-        by_id: dict[str, Record] = {}
+        by_id: dict[str, Durable] = {}
         for node in hosts:
             with contextlib.suppress(MeshError):  # the host has just died
                 if supervisor := session.actors.find(SUPERVISORS, supervisor_name(node)):
                     reply = ActorHandle(supervisor[0], session, supervisor[1]).request.remote(id_or_name, stop=stop)
                     records = session.get([reply._entry], CALL_TIMEOUT_S)[0]
-                    by_id |= {record.job_id: merged(by_id.get(record.job_id, record), record) for record in records}
+                    by_id |= {record.id: merged(by_id.get(record.id, record), record) for record in records}
                     holders += bool(records)
             if holders == COPIES:
                 break
-        return [durable.decode(record) for record in by_id.values()]
+        return list(by_id.values())
 
 
 def poll_times() -> Iterator[float]:

@@ -12,7 +12,7 @@ from zmesh._core.records import Actor
 from zmesh._core.shapes import group_of
 from zmesh._detached.lookup import CALL_TIMEOUT_S, Lookup, poll_times
 from zmesh._detached.relocation import Found, Relocation
-from zmesh._runtime.session.detached import RecordsInterface, suitable_hosts
+from zmesh._runtime.session.detached import ActorRequest, GroupRequest, RecordsInterface, suitable_hosts
 from zmesh._wire.ids import NODE_ID_BYTES, is_durable
 from zmesh._wire.messages import Shape
 from zmesh._wire.messages.groups import GroupState
@@ -24,17 +24,20 @@ MEMBERSHIP_LAG_S = 0.1  # the list of members is updated slightly after the noti
 class Records(Lookup, RecordsInterface):
     """Adds records, and applies the results of lookups to the session's core. Thread-safe."""
 
-    def add(self, instance_id: bytes, order: dict[str, Any], deps: list[Any], held: list[Any]) -> None:
-        """Replicate an actor or group of this node.
+    def add_actor(self, actor_id: bytes, request: ActorRequest, deps: list[Any], held: list[Any]) -> None:
+        """Replicate an actor of this node.
 
         Raises:
             MeshError: It cannot be replicated.
         """
-        from zmesh._detached.supervisor import ensure_supervisor  # only owners need this large module
-
-        reply = ensure_supervisor(instance_id[:NODE_ID_BYTES].hex()).add.remote(instance_id, order, deps, held)
+        reply = _supervisor_of(actor_id).add_actor.remote(actor_id, request, deps, held)
         if error := self._session.get([reply._entry], None)[0]:
             raise MeshError(error)
+
+    def add_group(self, request: GroupRequest) -> None:
+        """Replicate a group of this node."""
+        reply = _supervisor_of(request.group).add_group.remote(request)
+        self._session.get([reply._entry], None)
 
     def current_id(self, actor_id: bytes, *, stop: bool) -> bytes:
         """Return an actor's ID under its current owner, or b"" if unknown. With `stop`, also mark it as killed."""
@@ -82,7 +85,7 @@ class Records(Lookup, RecordsInterface):
         session = self._session
         with contextlib.suppress(MeshError):  # the session has ended, or the next check tries again
             record = self.find_actor(actor.oid)
-            if record is not None and not self._can_run(record.shapes):
+            if record is not None and not self._can_run(record.order.shapes):
                 with session.reactor.turn() as now:
                     session.core.actors.strand(actor, now)
 
@@ -93,3 +96,10 @@ class Records(Lookup, RecordsInterface):
         node = self.locate_group(group) if is_durable(group) else group[:NODE_ID_BYTES]
         groups = self._session.status(CALL_TIMEOUT_S, node.hex())["placement_groups"] if node else {}
         return bool(groups.get(group.hex(), {}).get("state") != "INFEASIBLE")
+
+
+def _supervisor_of(instance_id: bytes) -> Any:
+    """Return the supervisor of the node that has created an actor or group."""
+    from zmesh._detached.supervisor import ensure_supervisor  # only owners need this large module
+
+    return ensure_supervisor(instance_id[:NODE_ID_BYTES].hex())

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from zmesh._core.actors.caller import KILLED
 from zmesh._detached.durable import DurableActor
+from zmesh._replication.record import LOST
 from zmesh._wire.ids import NODE_ID_BYTES
 
 HOME_TIMEOUT_S = 5.0  # how long to wait for the node of an actor that is not durable to return
@@ -63,10 +64,10 @@ class Relocation:
         """
         actor_id = known_id
         if record is not None:
-            if record.is_killed:
+            if record.stop:
                 return Dead(KILLED)
             if record.is_finished:
-                return Dead(f"{record.why}, and it has no restarts left" if record.is_lost else record.why)
+                return Dead(f"{record.why}, and it has no restarts left" if record.over == LOST else record.why)
             actor_id, self._record_seen_s = record.actor_id, waited_s
         if actor_id[:NODE_ID_BYTES].hex() in hosts and not (actor_id == known_id and has_instance_ended):
             return Found(actor_id)

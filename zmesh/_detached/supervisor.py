@@ -1,8 +1,4 @@
-"""The supervisor actor, which replicates records on one host, and recreates the actors and groups assigned to it.
-
-It corresponds to the job manager, but is a separate actor because the job managers of earlier releases would run its
-records as commands.
-"""
+"""The supervisor actor, which replicates records on one host, and recreates the actors and groups assigned to it."""
 
 import contextlib
 import logging
@@ -18,16 +14,16 @@ from zmesh._core.effects import Send
 from zmesh._core.records import Actor
 from zmesh._core.shapes import group_of
 from zmesh._detached import durable, orders
-from zmesh._detached.durable import DurableActor, DurableGroup
+from zmesh._detached.durable import Durable, DurableActor, DurableGroup
 from zmesh._detached.lookup import Lookup, supervisor_name
 from zmesh._detached.table import DetachedTable
-from zmesh._jobs.job_table import Member, SyncReply
 from zmesh._jobs.manager import BUSY_INTERVAL_S, HANDOVER_TIMEOUT_S, MIN_INTERVAL_S, POLL_INTERVAL_S
-from zmesh._jobs.peers import Peers
-from zmesh._jobs.record import COPIES, RUNNING, Record, Run
 from zmesh._jobs.runner import NoStore
+from zmesh._replication.peers import Peers
+from zmesh._replication.record import COPIES, RUNNING, Run
+from zmesh._replication.table import Member, SyncReply
 from zmesh._runtime.output.detached_log import DetachedLog
-from zmesh._runtime.session.detached import suitable_hosts
+from zmesh._runtime.session.detached import ActorRequest, GroupRequest, suitable_hosts
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import current
 from zmesh._wire.ids import detached_key, home_of, is_durable
@@ -78,23 +74,27 @@ class Supervisor:
         self._is_step_requested = self._has_unacknowledged_updates = self._has_handed_over = False
         threading.Thread(target=self._step_forever, daemon=True).start()
 
-    # Remote methods. Supervisors and programs of different releases call them.
+    # Remote methods.
 
-    def add(self, instance_id: bytes, order: dict[str, Any], deps: orders.Refs, held: orders.Refs) -> str:
-        """Replicate a new actor or group of this node. Return "", or why that is impossible."""
-        if all(order.get("there", ())):  # all arguments are ready
-            return self._add(instance_id, order, deps, held)
-        threading.Thread(target=self._add, args=(instance_id, order, deps, held), daemon=True).start()
+    def add_actor(self, actor_id: bytes, request: ActorRequest, deps: orders.Refs, held: orders.Refs) -> str:
+        """Replicate a new actor of this node. Return "", or why that is impossible."""
+        if all(request.ready_deps):
+            return self._add_actor(actor_id, request, deps, held)
+        threading.Thread(target=self._add_actor, args=(actor_id, request, deps, held), daemon=True).start()
         return ""
 
-    def merge(self, records: list[Record], sender: str) -> SyncReply:
-        """Merge records from another host; see `JobTable.merge`."""
+    def add_group(self, request: GroupRequest) -> None:
+        """Replicate a new group of this node."""
+        self._add(durable.new_group(request, self._me, time.time()), _Instance(group=request.group))
+
+    def merge(self, records: list[Durable], sender: str) -> SyncReply[Durable]:
+        """Merge records from another host; see `ReplicatedTable.merge`."""
         with self._changed:
             if not self._table.is_probe(records, sender):
                 self._wake()
             return self._table.merge(records, sender)
 
-    def request(self, id_or_name: str, *, stop: bool = False) -> list[Record]:
+    def request(self, id_or_name: str | tuple[str, str], *, stop: bool = False) -> list[Durable]:
         """Look up records; see `DetachedTable.request`."""
         with self._changed:
             if records := self._table.request(id_or_name, time.time(), stop=stop):
@@ -124,31 +124,29 @@ class Supervisor:
 
     # Replication.
 
-    def _add(self, instance_id: bytes, order: dict[str, Any], deps: orders.Refs, held: orders.Refs) -> str:
+    def _add_actor(self, actor_id: bytes, request: ActorRequest, deps: orders.Refs, held: orders.Refs) -> str:
         now = time.time()
-        if "group" in order:
-            instance = _Instance(group=instance_id)
-            record = durable.encode_new_group(instance_id, order, self._me, now)
-        else:
-            try:
-                package, pinned_ids = orders.pack(self._session, order, deps, held)
-            except MeshError as error:
-                warn(
-                    "detached.cannot_move",
-                    f"the detached actor {order['called'][1]!r} cannot move to another node: {error}",
-                )
-                return str(error)
-            instance = self._watch_actor(self._pin(instance_id))
-            record = durable.encode_new_actor(instance_id, order, package, pinned_ids, self._me, now)
+        try:
+            package, pinned_ids = orders.pack(self._session, request, deps, held)
+        except MeshError as error:
+            warn(
+                "detached.cannot_move",
+                f"the detached actor {request.full_name[1]!r} cannot move to another node: {error}",
+            )
+            return str(error)
+        instance = self._watch_actor(self._pin(actor_id))
+        self._add(durable.new_actor(actor_id, request, package, pinned_ids, self._me, now), instance)
+        return ""
+
+    def _add(self, record: Durable, instance: _Instance) -> None:
         with self._changed:
-            if record.job_id not in self._table.records:
+            if record.id not in self._table.records:
                 self._table.merge([record])
                 self._instances[record.run] = instance
             self._step()
             self._wake()
-            self._changed.wait_for(lambda: self._has_copies(record.job_id, COPIES), COPY_TIMEOUT_S)
+            self._changed.wait_for(lambda: self._has_copies(record.id, COPIES), COPY_TIMEOUT_S)
             self._changed.wait_for(lambda: not self._has_unacknowledged_updates, HANDOVER_TIMEOUT_S)
-        return ""
 
     def _has_copies(self, key: str, count: int) -> bool:
         return self._table.copies(key) >= min(count, len(self._members.keys() - self._peers.unusable()))
@@ -157,14 +155,11 @@ class Supervisor:
         with self._session.reactor.turn():
             return ObjectRef(self._core.nested.claim_by_id(oid)[0], self._session)
 
-    def _pin_arguments(self, record: Record) -> list[ObjectRef[Any]]:
-        decoded = durable.decode(record)
-        return [self._pin(oid) for oid in decoded.pinned_ids] if isinstance(decoded, DurableActor) else []
+    def _pin_arguments(self, record: Durable) -> list[ObjectRef[Any]]:
+        return [self._pin(oid) for oid in record.order.pinned_ids]
 
-    def _suitable(self, record: Record) -> tuple[list[str], dict[str, float]]:
-        decoded = durable.decode(record)
-        shapes = decoded.shapes if isinstance(decoded, DurableActor) else []
-        hosts, needs = suitable_hosts(shapes, self._core.victim.totals)
+    def _suitable(self, record: Durable) -> tuple[list[str], dict[str, float]]:
+        hosts, needs = suitable_hosts(record.order.shapes, self._core.victim.totals)
         return [host.hex() for host in hosts], needs
 
     # The background thread.
@@ -209,7 +204,7 @@ class Supervisor:
             self._terminate(self._instances.pop(run), superseded=True)
         for record in actions.start:
             self._instances[record.run] = _Instance()
-            threading.Thread(target=self._start, args=(durable.decode(record),), daemon=True).start()
+            threading.Thread(target=self._start, args=(record,), daemon=True).start()
         self._pinned = {
             key: self._pinned[key] if key in self._pinned else self._pin_arguments(record)
             for key, record in self._table.records.items()
@@ -225,7 +220,7 @@ class Supervisor:
         with self._session.reactor.lock:
             version, failure = actor.version, actor.failure
         if failure is None:
-            self._table.on_progress(run, durable.encode_actor_progress(actor.oid, restarts=max(0, version) // 2))
+            self._table.on_progress(run, actor_id=actor.oid, owner_restarts=max(0, version) // 2)
             return
         why = failure[1][1].split(" is dead: ", 1)[-1] if failure[0] == ERROR else "an argument of its __init__ failed"
         if why == OWNER_EXITED:  # the next step of the table restarts it
@@ -236,14 +231,14 @@ class Supervisor:
             self._on_ended(run, why, now)
 
     def _is_in_durable_group(self, run: Run) -> bool:
-        record = self._table.records.get(run.job_id)
-        return record is not None and bool(_group_of(durable.decode(record)))
+        record = self._table.records.get(run.id)
+        return record is not None and bool(_group_of(record))
 
     def _poll_group(self, run: Run, row: dict[str, Any] | None, now: float) -> None:
         if row is None or row["state"] == "REMOVED":
             self._on_ended(run, row["why"] if row else "it was removed", now)
         elif any(row["bundles_to_node_id"].values()):
-            self._table.on_progress(run, durable.encode_group_progress(row["bundles_to_node_id"]))
+            self._table.on_progress(run, bundle_nodes=row["bundles_to_node_id"])
 
     def _on_ended(self, run: Run, why: str, now: float) -> None:
         if why == SUPERSEDED:
@@ -255,11 +250,11 @@ class Supervisor:
 
     def _log_superseded(self, run: Run) -> None:
         """Record in detached.log that an actor of this node is stopped in favor of another instance."""
-        record, actor = self._table.records.get(run.job_id), self._instances.get(run, _Instance()).actor
+        record, actor = self._table.records.get(run.id), self._instances.get(run, _Instance()).actor
         if record is not None and actor is not None and not record.stop:
             DetachedLog(self._session.information["run_dir"]).write(
                 f"zmesh: {time.strftime('%Y-%m-%d %H:%M:%S')}: this node's instance of the detached actor "
-                f"{durable.name_of(record)!r} ({actor.oid.hex()}) is stopped, because the rest of the mesh "
+                f"{record.order.name!r} ({actor.oid.hex()}) is stopped, because the rest of the mesh "
                 "considered it dead, as in a partition. The changes to its state since then are lost\n"
             )
 
@@ -275,14 +270,15 @@ class Supervisor:
             self._core.actors.set_current_id(ref.binary())
             return _Instance(self._core.actors.find(ref._entry, "detached actor", ordered=False), ref)
 
-    def _start(self, record: DurableActor | DurableGroup) -> None:
+    def _start(self, record: Durable) -> None:
         instance, why, timeout_s = None, "its host died, and it has no restarts left", START_TIMEOUT_S
         if not self._wait_for_group(record):
             why, timeout_s = "its placement group was removed", 0.0
         run, deadline = record.run, time.monotonic() + timeout_s
-        while instance is None and record.restarts_left >= 0 and run in self._instances and time.monotonic() < deadline:
+        may_start = not isinstance(record, DurableActor) or record.restarts_left >= 0
+        while instance is None and may_start and run in self._instances and time.monotonic() < deadline:
             try:
-                instance = self._start_actor(record) if isinstance(record, DurableActor) else self._start_group(record)
+                instance = self._start_instance(record)
             except Exception as error:
                 why = f"it could not be recreated on another node: {error}"
                 time.sleep(POLL_INTERVAL_S)
@@ -294,7 +290,7 @@ class Supervisor:
                 self._table.on_started(run, time.time())
             self._wake()
 
-    def _wait_for_group(self, record: DurableActor | DurableGroup) -> bool:
+    def _wait_for_group(self, record: Durable) -> bool:
         """Wait until an actor's placement group has a coordinator. Return False if the group has been removed.
 
         The lookup also counts as a request, without which a minority of the hosts would not move the group.
@@ -308,34 +304,39 @@ class Supervisor:
             return node is None
         return True
 
+    def _start_instance(self, record: Durable) -> _Instance:
+        if isinstance(record, DurableActor):
+            return self._start_actor(record)
+        assert isinstance(record, DurableGroup)
+        return self._start_group(record)
+
     def _start_actor(self, record: DurableActor) -> _Instance:
         session, detached = self._session, self._session.actors.detached
-        order, deps, held = orders.unpack(session, record.package)
-        spec = order["spec"]
-        spec["shape"], *spec["fallbacks"] = order["shapes"]
+        request, deps, held = orders.unpack(session, record.order.package or b"")
+        spec = request.spec
+        spec["shape"], *spec["fallbacks"] = request.shapes
         spec["max_retries"] = record.restarts_left if spec["max_retries"] > 0 else -1
         spec["options"]["actor"]["earlier_attempts"] = record.run.attempt
-        order |= {"there": [True] * len(deps), "fits_now": False}
+        request = request._replace(ready_deps=[True] * len(deps), fits_now=False)
         # Each actor needs a new owner, because the owner adopts the settings of the program that created the actor.
         owner = detached.new_owner(bytes.fromhex(self._me))
         try:
-            ref, _, created = detached.call(owner, "make", order, deps, held)
+            ref, _, created, _ = detached.call(owner, "make", request, deps, held)
         finally:
             with session.reactor.turn():
                 self._core.references.drop(owner)
         if created:
             return self._watch_actor(ref)
         # If a previous instance of this actor still has the name, kill that instance, so that a retry can succeed.
-        if detached_key(ref.binary()) == order["key"] and record.run in self._instances:
+        if detached_key(ref.binary()) == request.key and record.run in self._instances:
             with session.reactor.turn():
                 kill = KillActor(ref.binary(), no_restart=True, superseded=True)
                 self._core.effects.append(Send(home_of(kill.actor), kill))
         raise ConfigError("another actor has its name")
 
     def _start_group(self, record: DurableGroup) -> _Instance:
-        order = record.order()
-        group, (name, strategy, bundles, description) = order["group"], order["creation"]
-        nodes = [bytes.fromhex(record.previous_nodes.get(index, "")) for index in range(len(bundles))]
+        group, name, strategy, bundles, description = record.request()
+        nodes = [bytes.fromhex(record.bundle_nodes.get(index, "")) for index in range(len(bundles))]
         with self._session.reactor.turn():
             self._core.groups.relocated(group, bytes.fromhex(self._me))
             ticket = self._core.groups.create(group, b"", name, strategy, bundles, description, nodes)
@@ -347,19 +348,18 @@ class Supervisor:
         for record in self._table.records.values():
             run = record.run
             if (record.node, record.state) == (self._me, RUNNING) and run not in self._instances:
-                decoded = durable.decode(record)
-                if isinstance(decoded, DurableGroup):
-                    group = decoded.order()["group"]
+                if isinstance(record, DurableGroup):
+                    group = record.request().group
                     with self._session.reactor.turn():
                         self._core.groups.relocated(group, bytes.fromhex(self._me))
                     self._instances[run] = _Instance(group=group)
-                elif decoded.actor_id:
-                    self._instances[run] = self._watch_actor(self._pin(decoded.actor_id))
+                elif isinstance(record, DurableActor) and record.actor_id:
+                    self._instances[run] = self._watch_actor(self._pin(record.actor_id))
 
 
-def _group_of(record: DurableActor | DurableGroup) -> bytes:
+def _group_of(record: Durable) -> bytes:
     """Return the durable placement group in which the actor of a record runs, or b""."""
-    group = group_of(record.shapes[0]) if isinstance(record, DurableActor) and record.shapes else b""
+    group = group_of(record.order.shapes[0]) if record.order.shapes else b""
     return group if group and is_durable(group) else b""
 
 

@@ -1,13 +1,13 @@
-"""The job table, adapted to durable actors and placement groups. No I/O. See durable.py for their records."""
+"""A host's table of durable actors and placement groups. No I/O. See durable.py for their records."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
-from zmesh._detached.durable import Progress, is_group
-from zmesh._jobs.job_table import JobTable, Member, without_payload
-from zmesh._jobs.record import Record, Run
+from zmesh._detached.durable import Durable, DurableGroup
+from zmesh._replication.record import Run
+from zmesh._replication.table import Member, ReplicatedTable, reserve
 
 # Hosts that disappear within this time of each other count as a single failure, which may be a partition.
 FAILURE_WINDOW_S = 30.0
@@ -26,14 +26,14 @@ class _MeshSize(NamedTuple):
     seen_s: float
 
 
-class DetachedTable(JobTable):
+class DetachedTable(ReplicatedTable[Durable]):
     """The records of one host.
 
     Args:
         suitable: Returns the hosts that could run a record's actor, and the resources that it needs.
     """
 
-    def __init__(self, me: str, suitable: Callable[[Record], tuple[list[str], dict[str, float]]]) -> None:
+    def __init__(self, me: str, suitable: Callable[[Durable], tuple[list[str], dict[str, float]]]) -> None:
         super().__init__(me)
         self._suitable = suitable
         # The following tables are indexed by record ID.
@@ -41,38 +41,40 @@ class DetachedTable(JobTable):
         self._failover_s: dict[str, float] = {}  # when to replace the record's missing host
         self._requested_s: dict[str, float] = {}  # when a program last requested the record
 
-    def request(self, id_or_name: str, now: float, *, stop: bool = False) -> list[Record]:
-        """Return the record with this ID, or the unfinished ones with this name, and note that a program needs them."""
+    def request(self, id_or_name: str | tuple[str, str], now: float, *, stop: bool = False) -> list[Durable]:
+        """Return the record with this ID, or the unfinished ones with this (namespace, name). Note the request."""
         keys = [
             key
             for key, record in self.records.items()
-            if key == id_or_name or (record.order.name == id_or_name and not record.is_finished)
+            if key == id_or_name or (record.full_name == id_or_name and not record.is_finished)
         ]
         self._requested_s |= dict.fromkeys(keys, now)
-        return [without_payload(record) for key in keys if (record := self.lookup(key, stop=stop)) is not None]
+        return [record.without_payload() for key in keys if (record := self.lookup(key, stop=stop)) is not None]
 
-    def on_progress(self, run: Run, progress: Progress) -> None:
-        """Record the progress of an instance. The record gets a new version only if something has changed."""
-        record = self.records.get(run.job_id)
-        if record is not None and Progress(record.output, record.written) != progress:
-            self.on_output(run, progress.output, progress.written)
+    def on_progress(self, run: Run, **fields: object) -> None:
+        """Set the fields of an instance's record. It gets a new version only if one of them has changed."""
+        record = self.records.get(run.id)
+        if record is not None and any(getattr(record, name) != value for name, value in fields.items()):
+            self._update_run(run, **fields)
 
     def on_superseded(self, run: Run, now: float) -> None:
         """Record that an instance lost its name after a partition. The current one is replaced, using no restart."""
         if self._is_current(run):
-            self._restart_or_fail(self.records[run.job_id], "it lost its name", now, moved=1)
-            self.records[run.job_id] = replace(self.records[run.job_id], leaver="")  # this host may be chosen again
+            self._restart_or_fail(self.records[run.id], "it lost its name", now, moved=1)
+            self.records[run.id] = replace(self.records[run.id], leaver="")  # this host may be chosen again
 
-    def _lead(self, job_id: str, members: Mapping[str, Member], free: dict[str, dict[str, float]], now: float) -> None:
-        """Lead a record as for a job, but replace a missing host only if this host is in the majority, or on request.
+    def _lead(
+        self, record_id: str, members: Mapping[str, Member], free: dict[str, dict[str, float]], now: float
+    ) -> None:
+        """Lead a record as usual, but replace a missing host only if this host is in the majority, or on request.
 
         When a partition heals, the later attempt wins. An isolated holder that started a second instance would
         therefore replace the instance that all other hosts have been using.
         """
-        record = self.records[job_id]
+        record = self.records[record_id]
         if record.is_finished:
             for table in self._mesh_sizes, self._failover_s, self._requested_s:
-                table.pop(job_id, None)
+                table.pop(record_id, None)
             return
         # Store a graceful departure in the record as well. The leader may never see it in the member list, because a
         # node that restarts immediately replaces its predecessor there.
@@ -80,26 +82,25 @@ class DetachedTable(JobTable):
             self._update_run(record.run, leaver=self._me)
         elif record.node and record.node == record.leaver:
             self.mark_leaving([record.node])
-        peak = self._mesh_sizes.get(job_id, _MeshSize(0, now))
+        peak = self._mesh_sizes.get(record_id, _MeshSize(0, now))
         if not record.node or record.node in members:
-            self._failover_s.pop(job_id, None)
+            self._failover_s.pop(record_id, None)
             if len(members) >= peak.hosts or now - peak.seen_s > FAILURE_WINDOW_S:
-                self._mesh_sizes[job_id] = _MeshSize(len(members), now)
-        elif record.node not in self._leaving and now - self._requested_s.get(job_id, -inf) > REQUEST_VALID_S:
+                self._mesh_sizes[record_id] = _MeshSize(len(members), now)
+        elif record.node not in self._leaving and now - self._requested_s.get(record_id, -inf) > REQUEST_VALID_S:
             # An actor needs a strict majority. Half is enough for a group, whose surviving bundles would expire.
-            if 2 * len(members) + is_group(record) <= peak.hosts:
-                self._failover_s[job_id] = now + REJOIN_DELAY_S
-            if now < self._failover_s.setdefault(job_id, now + FAILOVER_DELAY_S):
+            if 2 * len(members) + isinstance(record, DurableGroup) <= peak.hosts:
+                self._failover_s[record_id] = now + REJOIN_DELAY_S
+            if now < self._failover_s.setdefault(record_id, now + FAILOVER_DELAY_S):
                 return
-        super()._lead(job_id, members, free, now)
+        super()._lead(record_id, members, free, now)
 
-    def _recipients(self, record: Record, members: Mapping[str, Member]) -> list[str]:
+    def _recipients(self, record: Durable, members: Mapping[str, Member]) -> list[str]:
         """Include the creator's node, because all other holders may be spot instances that are preempted together."""
         return [*super()._recipients(record, members), record.order.home]
 
-    def _choose_host(self, record: Record, hosts: list[str], free: dict[str, dict[str, float]]) -> str:
+    def _choose_host(self, record: Durable, hosts: list[str], free: dict[str, dict[str, float]]) -> str:
         """Prefer a host on which the actor itself can run. Any host can own it while it waits for resources."""
         suitable, needs = self._suitable(record)
         preferred = [host for host in hosts if host in suitable]
-        with_needs = replace(record, order=replace(record.order, resources=needs))
-        return super()._choose_host(with_needs, preferred, free) or next(iter(preferred or hosts), "")
+        return reserve({"CPU": 0.0, **needs}, preferred, free) or next(iter(preferred or hosts), "")

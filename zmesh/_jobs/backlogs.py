@@ -29,4 +29,4 @@ def backlogs_of(unplaced: Sequence[Record], records: Sequence[Record], now: floa
 
 
 def _needs_of(record: Record) -> _Needs:
-    return tuple(sorted({"CPU": record.order.num_cpus, **record.order.resources}.items()))
+    return tuple(sorted(record.order.needs.items()))

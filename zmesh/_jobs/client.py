@@ -19,12 +19,13 @@ from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts
 from zmesh._jobs.manager import ensure_manager, find_manager
-from zmesh._jobs.peers import START_TIMEOUT_S
-from zmesh._jobs.record import COPIES, COPY_VARIABLE, FOLLOWED, PENDING, RETURNS_FILES, Order, Record, merged, ranked
+from zmesh._jobs.record import Order, Record, Upload
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE, SHARE_VARIABLE, is_amount, is_text
+from zmesh._replication.peers import START_TIMEOUT_S
+from zmesh._replication.record import COPIES, PENDING, merged, ranked
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 
 PACKAGE_BYTES_MAX = 64 << 20  # three hosts keep a package in memory until its job has finished
@@ -60,6 +61,8 @@ class Jobs:
         first_node: str = "",
         returns_files: bool = False,
         on_upload: Callable[[str], None] = lambda line: None,
+        is_followed: bool = False,
+        has_separate_stderr: bool = False,
     ) -> str:
         """Submit a command, and return the job ID once it is recorded on three hosts (or on all, if there are fewer).
 
@@ -80,6 +83,8 @@ class Jobs:
             returns_files: On a remote client, keep what the job writes for `job_files.fetch`, and upload the current
                 directory if a host lacks it.
             on_upload: Called with a description of that upload.
+            is_followed: Keep all output until `streams` has read it.
+            has_separate_stderr: Let `streams` tell stderr from stdout. The order between the two is then inexact.
 
         Raises:
             ConfigError: An argument is invalid, or the directory is unreadable or too large.
@@ -93,13 +98,10 @@ class Jobs:
         check_integer("restarts", restarts, 0, INT32_MAX)
         check_variables(environment)
         package = _pack(working_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
-        if working_dir is None:
-            environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
-        is_remote = returns_files and internal.node_info().relay
-        if is_remote and (upload := _for_return(command, working_dir, package, on_upload)):
-            package, details = upload
-            environment = {**environment, COPY_VARIABLE: details}
-            metadata = {**metadata, RETURNS_FILES: os.path.abspath(working_dir or os.curdir)}
+        checksums = outdated_scripts.checksums(os.getcwd(), command) if working_dir is None else {}
+        upload = None
+        if returns_files and internal.node_info().relay:
+            package, upload = _for_return(command, working_dir, package, on_upload)
         job_id = check_id(job_id) if job_id else new_id()
         own_node = internal.node_info().id
         versions = cluster.python_versions()
@@ -107,22 +109,27 @@ class Jobs:
         live_nodes = [node for node, version in versions.items() if version == python]
         job_environment.check_supported(runtime_env or {})
         variables = {name: value for name, value in os.environ.items() if name != JOB_CONFIG_VARIABLE}
-        if runtime_env is not None:
-            variables[job_environment.VARIABLE] = job_environment.encode(runtime_env)
         order = Order(
             job_id,
             name,
             command,
-            restarts,
-            num_cpus,
-            os.getcwd(),
-            package,
-            internal.keep_stand_in(variables | dict(environment)),
-            own_node,
-            dict(metadata),
-            time.time(),
-            {key: amount for key, amount in resources.items() if amount},
-            python,
+            restarts=restarts,
+            package=package,
+            home=own_node,
+            submitted_s=time.time(),
+            num_cpus=num_cpus,
+            resources={key: amount for key, amount in resources.items() if amount},
+            directory=os.getcwd(),
+            environment=internal.keep_stand_in(variables | dict(environment)),
+            runtime_env=json.loads(json.dumps(runtime_env or {})),  # the job's programs receive it as JSON
+            is_env_for_tasks=runtime_env is not None and job_environment.applies_to_tasks(runtime_env),
+            has_ray_semantics=runtime_env is not None and internal.has_ray_semantics(),
+            script_checksums=checksums,
+            upload=upload,
+            is_followed=is_followed,
+            has_separate_stderr=has_separate_stderr,
+            metadata=dict(metadata),
+            python=python,
         )
         record = Record(order, why="waiting to be scheduled")
         if first_node in live_nodes:
@@ -178,7 +185,7 @@ class Jobs:
     def streams(self, job_id: str, on_pending: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
         """Yield (STDOUT or STDERR, bytes) until a job finishes. Its host may then discard that output.
 
-        The job must have SEPARATE_STDERR in its metadata, or FOLLOWED, with which all output counts as STDOUT.
+        The job must be submitted with `is_followed`. Without `has_separate_stderr`, all output counts as STDOUT.
 
         Raises:
             MeshError: The job has finished, and the rest of its output was lost with its host.
@@ -251,7 +258,7 @@ class Jobs:
         reply = self._request_log(record, "read_streams", offset)
         if isinstance(reply, list):
             return reply
-        if FOLLOWED in record.order.metadata:
+        if not record.order.has_separate_stderr:
             return self._read(record, offset)
         if record.is_finished and record.written > offset:  # the output in the record mixes both streams
             raise MeshError(
@@ -261,8 +268,9 @@ class Jobs:
         return []
 
     def _request_log(self, record: Record, method: str, offset: int) -> Any:
-        run = record.job_id, record.attempt  # a plain tuple, which managers of all releases can unpickle
-        return self._call_manager(record.node, method, run, offset) if record.node in self._live_nodes() else None
+        if record.node not in self._live_nodes():
+            return None
+        return self._call_manager(record.node, method, record.run, offset)
 
     @staticmethod
     def resume() -> None:
@@ -293,8 +301,8 @@ class Jobs:
 
 def _for_return(
     command: str, working_dir: str | None, package: bytes, on_upload: Callable[[str], None]
-) -> tuple[bytes, str] | None:
-    """Return a job's package and COPY_VARIABLE, or None if it is to run at the current path."""
+) -> tuple[bytes, Upload | None]:
+    """Return a job's package and its upload, which is None if it is to run at the current path."""
     from zmesh._api import job_files
 
     if working_dir is not None:
@@ -302,12 +310,12 @@ def _for_return(
     else:
         root, needs = os.getcwd(), job_files.needs_of(command)
         if not job_files.should_upload(root, command):
-            return None
+            return package, None
         selection = job_files.select(root, job_files.scripts_of(command))
         on_upload(job_files.describe_upload(root, selection))
         package, directories = archives.pack(selection.files)[1], selection.directories
     shared = job_files.shared_paths(root, os.environ.get(SHARE_VARIABLE, ""))
-    return job_files.with_layout(package, root, directories), json.dumps([root, shared, needs])
+    return job_files.with_layout(package, root, directories), Upload(root, shared, needs)
 
 
 def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any], *, as_ray: bool) -> bytes:
@@ -367,7 +375,7 @@ def check_id(job_id: str) -> str:
 
 def _hand_to_manager(record: Record, live_nodes: list[str]) -> None:
     """Submit a new record to the first of the job's hosts that accepts it."""
-    job_id = record.order.job_id
+    job_id = record.job_id
     error: MeshError | None = None
     # The first pass skips hosts whose managers are slow to start. The second pass waits for them.
     for timeout_s, node in itertools.product((START_TIMEOUT_S, None), ranked(job_id, live_nodes)):

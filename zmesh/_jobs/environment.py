@@ -1,4 +1,4 @@
-"""The runtime environment of a job. It is sent in an environment variable, and its modules in the job's package."""
+"""The runtime environment of a job. Its modules are sent in the job's package."""
 
 import json
 import os
@@ -11,7 +11,6 @@ from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
 from zmesh.exceptions import ConfigError, RuntimeEnvError
 
-VARIABLE = "ZMESH_JOB_RUNTIME_ENV"
 MODULES = ".zmesh-modules"  # the directory of `py_modules` in the package
 CONFIG_BYTES_MAX = 100_000  # above this, the user's metadata is omitted: Linux limits a variable to 128 KiB
 _COMMAND_KEYS = ("env_vars", "excludes", "working_dir")  # on their own, these keys do not apply to the job's tasks
@@ -26,23 +25,10 @@ def check_supported(runtime_env: Mapping[str, Any]) -> None:
         )
 
 
-def encode(runtime_env: Mapping[str, Any]) -> str:
-    """Return the value of VARIABLE for a validated environment."""
-    # If the environment does not apply to tasks, they run in the command's directory and follow its variables, like
-    # the tasks of any other program.
-    for_tasks = internal.has_ray_semantics() or any(key not in _COMMAND_KEYS for key in runtime_env)
-    return json.dumps({"runtime_env": runtime_env, "for_tasks": for_tasks, "ray": internal.has_ray_semantics()})
-
-
-def decode(variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
-    """Return the environment of a job, and whether it also applies to the job's tasks."""
-    encoded = json.loads(variables.get(VARIABLE, "{}"))
-    return encoded.get("runtime_env", {}), encoded.get("for_tasks", False)
-
-
-def has_ray_semantics(variables: Mapping[str, str]) -> bool:
-    """Return whether a job was submitted through Ray's interface by a program with Ray's semantics."""
-    return bool(json.loads(variables.get(VARIABLE, "{}")).get("ray"))
+def applies_to_tasks(runtime_env: Mapping[str, Any]) -> bool:
+    """Return whether the environment of a job that this program submits also applies to the job's tasks."""
+    # If it does not, they run in the command's directory and follow its variables, like the tasks of any other program.
+    return internal.has_ray_semantics() or any(key not in _COMMAND_KEYS for key in runtime_env)
 
 
 def module_files(runtime_env: Mapping[str, Any], *, as_ray: bool) -> list[archives.File]:
@@ -61,10 +47,8 @@ def enter(variables: dict[str, str], unpacked: str, order: Order) -> str:
         variables: The environment variables of its command.
         unpacked: The directory of its package, or "".
     """
-    submitted_in = order.directory
-    runtime_env, for_tasks = decode(variables)
-    variables.pop(VARIABLE, None)
-    if not for_tasks:
+    submitted_in, runtime_env = order.directory, dict(order.runtime_env)
+    if not order.is_env_for_tasks:
         return unpacked or submitted_in
 
     def prepend(name: str, directory: str) -> None:
@@ -82,7 +66,7 @@ def enter(variables: dict[str, str], unpacked: str, order: Order) -> str:
     if "working_dir" in runtime_env:
         runtime_env |= {"working_dir": unpacked, "excludes": [f"/{MODULES}/"]}
         prepend("PYTHONPATH", unpacked)
-    config = {"runtime_env": runtime_env, "metadata": {"job_submission_id": order.job_id, "job_name": order.job_id}}
+    config = {"runtime_env": runtime_env, "metadata": {"job_submission_id": order.id, "job_name": order.id}}
     with_metadata = json.dumps(config | {"metadata": config["metadata"] | order.metadata})
     variables[JOB_CONFIG_VARIABLE] = with_metadata if len(with_metadata) <= CONFIG_BYTES_MAX else json.dumps(config)
     if "working_dir" in runtime_env:

@@ -16,16 +16,17 @@ from zmesh import _system, actor
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._api.observer import Observer, publish
-from zmesh._jobs import environment as job_environment
 from zmesh._jobs import streams
 from zmesh._jobs.backlogs import backlogs_of
-from zmesh._jobs.job_table import JobTable, SyncReply
+from zmesh._jobs.job_table import JobTable
 from zmesh._jobs.log_directory import create_log_directory, evict_files, job_of_file, log_name, restore_log_directory
-from zmesh._jobs.peers import NOT_READY, Peers, poll
-from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, Run, monitoring_row
+from zmesh._jobs.record import OUTPUT_BYTES_MAX, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.runner import TERMINATE_GRACE_S, JobRunner, NoStore
 from zmesh._options.job_directories import FILES_SUFFIX, remove_unless_held
+from zmesh._replication.peers import NOT_READY, Peers, poll
+from zmesh._replication.record import COPIES, Run
+from zmesh._replication.table import SyncReply
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError, GetTimeoutError, MeshError
 from zmesh.remote_function import remote
@@ -93,7 +94,7 @@ class JobManager:
         internal.watch_backlog(self._backlogs)
         threading.Thread(target=self._step_forever, daemon=True).start()
 
-    # Remote methods. During a rolling upgrade, managers of different releases call each other.
+    # Remote methods.
 
     def submit(self, record: Record) -> int:
         """Store a new job, wait until COPIES hosts (or all, if fewer) have it, and return the number that do."""
@@ -110,7 +111,7 @@ class JobManager:
             self._changed.wait_for(is_stored, timeout=REPLICATION_TIMEOUT_S)
             return self._table.copies(record.job_id)
 
-    def merge(self, records: list[Record], sender: str) -> SyncReply:
+    def merge(self, records: list[Record], sender: str) -> SyncReply[Record]:
         """Merge records from another host; see `JobTable.merge`."""
         with self._changed:
             if not self._table.is_probe(records, sender):
@@ -129,7 +130,7 @@ class JobManager:
         with self._changed:
             return self._table.listed()
 
-    def read(self, run: tuple[str, int], start: int) -> bytes | int | None:
+    def read(self, run: Run, start: int) -> bytes | int | None:
         """Return a chunk of a local run's output from offset `start`, or None if its log is not on this host.
 
         If that part has been removed, return the offset at which the log continues.
@@ -139,7 +140,7 @@ class JobManager:
             return next((offset for offset in streams.offsets(self._log_path(run)) if offset > start), None)
         return b"".join(data for _, data in parts)
 
-    def read_streams(self, run: tuple[str, int], start: int) -> list[tuple[int, bytes]] | None:
+    def read_streams(self, run: Run, start: int) -> list[tuple[int, bytes]] | None:
         """Like `read`, but return a list of (stream, bytes), or None. Output before `start` may then be removed."""
         streams.rotate(self._log_path(run), start)
         return streams.read(self._log_path(run), start, READ_BYTES_MAX)
@@ -157,7 +158,7 @@ class JobManager:
     def __zmesh_restore__(self, state: None) -> None:
         """Do nothing, because the constructor loads the records from their files."""
 
-    def _log_path(self, run: tuple[str, int]) -> str:
+    def _log_path(self, run: Run) -> str:
         return os.path.join(self._log_directory, log_name(*run))
 
     def _wake(self) -> None:
@@ -194,7 +195,7 @@ class JobManager:
                 self._clean_logs()
             self._process_events(now)
             unusable = self._peers.unusable()
-            actions = self._table.step(members, self._runs, now, self._peers.other_pythons, unusable)
+            actions = self._table.step(members, self._runs, now, unusable, self._peers.other_pythons)
             self._has_unacknowledged_updates, self._unplaced = bool(actions.send), self._table.unplaced
             self._files.save(self._table.records)  # first, so that a restarted manager knows of every started run
             if len(members) > 1 or not self._table.is_restoring:
@@ -222,7 +223,7 @@ class JobManager:
     def _release_cpus_of_drivers(self) -> None:
         """Release the CPUs of commands that have connected to the mesh, because their own tasks need them."""
         reserving = {
-            run.job_id: local_run
+            run.id: local_run
             for run, local_run in self._runs.items()
             if local_run.exit_ref is not None and not local_run.has_released_cpus
         }
@@ -269,8 +270,8 @@ class JobManager:
                 return
             if pid_or_error is NOT_READY:
                 if now > local_run.created_s + PENDING_NOTICE_S:
-                    record = self._table.records.get(run.job_id)
-                    has_pip = record is not None and "pip" in job_environment.decode(record.order.environment)[0]
+                    record = self._table.records.get(run.id)
+                    has_pip = record is not None and "pip" in record.order.runtime_env
                     self._table.on_waiting(run, f"waiting for {'pip, or for ' * has_pip}free CPUs on its host")
                 return
             if isinstance(pid_or_error, ActorDiedError) and pid_or_error.may_have_run:
@@ -339,7 +340,7 @@ def ensure_manager(node: str, timeout_s: float | None = None) -> Any:
     if (manager := find_manager(node)) is not None:
         return manager
     on_node = NodeAffinitySchedulingStrategy(node)
-    create = remote(_make).options(num_cpus=0, scheduling_strategy=on_node, name="start the job manager")
+    create = remote(_create_manager).options(num_cpus=0, scheduling_strategy=on_node, name="start the job manager")
     ref = create.remote(node)
     try:
         return api.get(ref, timeout=timeout_s)
@@ -348,11 +349,10 @@ def ensure_manager(node: str, timeout_s: float | None = None) -> Any:
         raise
 
 
-def _make(node: str) -> Any:
+def _create_manager(node: str) -> Any:
     """Return this host's job manager, creating it if necessary.
 
-    This runs as a task on the manager's host, because a detached actor belongs to the node that creates it. Clients of
-    other releases submit this function by name.
+    This runs as a task on the manager's host, because a detached actor belongs to the node that creates it.
     """
     options: dict[str, Any] = {
         "lifetime": "detached",

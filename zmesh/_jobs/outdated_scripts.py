@@ -1,48 +1,40 @@
-"""Detects scripts that differ between the submitting host and the host on which a job runs.
-
-The checksums travel in the job's environment, which the hosts of all releases store and pass on.
-"""
+"""Detects scripts that differ between the submitting host and the host on which a job runs."""
 
 import contextlib
-import json
 import os
 import re
 import zlib
 from pathlib import Path
 
-VARIABLE = "_ZMESH_JOB_SCRIPTS"
 SUFFIXES = (".py", ".sh", ".bash", ".R", ".jl", ".pl", ".m", ".sql", ".yaml", ".yml", ".toml", "Makefile", "Snakefile")
 FILE_BYTES_MAX = 16 << 20  # a larger file gets no checksum
-TEXT_BYTES_MAX = 32_000  # Linux limits a variable to 128 KiB
+SCRIPTS_MAX = 1500  # the most checksums in a job's record
 
 
-def checksums(directory: str, command: str) -> str:
-    """Return {name: checksum} as JSON, for the scripts that a command names and as many others as fit."""
+def checksums(directory: str, command: str) -> dict[str, int]:
+    """Return {name: checksum} for the scripts that a command names and as many others as fit."""
     from zmesh._api.job_files import files_beside
 
     names = re.split(r"""[\s'";&|<>()=]+""", command)
     with contextlib.suppress(OSError):
         names += [file.name for file in files_beside(directory, ())] or os.listdir(directory)
-    by_name, remaining_bytes = {}, TEXT_BYTES_MAX
+    by_name: dict[str, int] = {}
     for name in dict.fromkeys(names):
-        if (
-            remaining_bytes > 0
-            and name.endswith(SUFFIXES)
-            and (checksum := _checksum(Path(directory, name))) is not None
-        ):
+        if len(by_name) == SCRIPTS_MAX:
+            break
+        if name.endswith(SUFFIXES) and (checksum := _checksum(Path(directory, name))) is not None:
             by_name[name] = checksum
-            remaining_bytes -= len(json.dumps([name, checksum]))
-    return json.dumps(by_name)
+    return by_name
 
 
-def warning(directory: str, submitted: str, submitted_s: float) -> str:
+def warning(directory: str, submitted: dict[str, int], submitted_s: float) -> str:
     """Return a warning about the first script that differs from the submitter's, or "".
 
     Args:
         submitted: The result of `checksums` on the submitting host.
         submitted_s: When the job was submitted. Scripts that were edited later are not reported.
     """
-    for name, checksum in json.loads(submitted).items():
+    for name, checksum in submitted.items():
         path = Path(directory, name)
         with contextlib.suppress(OSError):  # the command itself reports a missing script
             if path.stat().st_ctime < submitted_s and _checksum(path) not in (checksum, None):

@@ -1,7 +1,7 @@
 """Stores a host's job records in files, so that a restarted job manager can resume its jobs.
 
-The files are accessible only to the node's user. They are in its state directory, which survives a reboot. Earlier
-releases, private nodes and nodes that cannot write there keep them next to the node's runtime directory.
+The files are accessible only to the node's user. They are in its state directory, which survives a reboot. Private
+nodes and nodes that cannot write there keep them next to the node's runtime directory.
 """
 
 import contextlib
@@ -9,13 +9,14 @@ import fcntl
 import os
 import shutil
 from collections.abc import Iterable, Mapping
-from dataclasses import fields, replace
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
 from zmesh._base.log import warn
-from zmesh._jobs.record import Attempt, Order, Record
+from zmesh._jobs.record import Attempt, Order, Record, Upload
+from zmesh._jobs.upgrade import FORMAT, upgrade
 from zmesh.lifecycle import STOPPED_FILE, _job_folders
 from zmesh.util.checkpoint import Store
 
@@ -88,13 +89,11 @@ class RecordFiles:
         for name in self.names():
             order, state = self._orders.load(name), self._states.load(name)
             if order is not None and state is not None:
-                record = Record(**_fields(state))
-                earlier = tuple(Attempt(*attempt) for attempt in record.earlier)
-                self._saved[name] = replace(record, order=Order(**_fields(order)), earlier=earlier)
+                self._saved[name] = _record_of(*upgrade(order, state, f"the job {name!r} in {self._folder}"))
                 yield self._saved[name]
 
     def _migrate_format_1(self) -> None:
-        """Move the files of format 1 to the folder that all later releases use."""
+        """Move the files of format 1 to the folder of the later formats."""
         for kind in ("orders", "states"):
             for name in _file_names(self._format_1_folder, kind):
                 with contextlib.suppress(OSError):  # the job is in both folders; the newer format wins
@@ -132,10 +131,11 @@ class RecordFiles:
             for name, record in records.items():
                 previous = self._saved.get(name)
                 if previous is None or previous.order != record.order:  # an order is large, and rarely changes
-                    self._orders.save(name, _fields(record.order))
+                    upload = record.order.upload and tuple(record.order.upload)
+                    self._orders.save(name, _fields(record.order) | {"format": FORMAT, "upload": upload})
                 if previous != record:
                     earlier = [tuple(attempt) for attempt in record.earlier]
-                    self._states.save(name, _fields(record) | {"order": None, "earlier": earlier})
+                    self._states.save(name, _fields(record) | {"earlier": earlier})
                     self._saved[name] = record
         except OSError as error:
             if self._last_save_succeeded:
@@ -160,8 +160,12 @@ def _file_names(folder: str, kind: str) -> list[str]:
         return []
 
 
-def _fields(saved: Order | Record | dict[str, Any]) -> dict[str, Any]:
-    """Return {field: value}. An object of format 1 lacks the fields that were added since."""
-    if isinstance(saved, dict):
-        return saved
-    return {field.name: getattr(saved, field.name) for field in fields(saved) if hasattr(saved, field.name)}
+def _fields(part: Order | Record) -> dict[str, Any]:
+    """Return {field: value}, without the order of a record."""
+    return {field.name: getattr(part, field.name) for field in fields(part) if field.name != "order"}
+
+
+def _record_of(order: dict[str, Any], state: dict[str, Any]) -> Record:
+    upload = order.pop("upload", None)
+    earlier = tuple(Attempt(*attempt) for attempt in state.pop("earlier", ()))
+    return Record(Order(**order, upload=upload and Upload(*upload)), **state, earlier=earlier)

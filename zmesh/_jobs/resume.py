@@ -8,8 +8,8 @@ import sys
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._jobs.client import Jobs
-from zmesh._jobs.record import PENDING
 from zmesh._jobs.record_files import RecordFiles
+from zmesh._replication.record import PENDING
 
 if __name__ == "__main__":
     api.init(sys.argv[1])

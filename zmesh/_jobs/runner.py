@@ -2,7 +2,6 @@
 
 import contextlib
 import io
-import json
 import os
 import re
 import select
@@ -21,7 +20,7 @@ from zmesh._api.internal import node_variables, with_local_stand_in
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
-from zmesh._jobs.record import COPY_VARIABLE, FOLLOWED, SEPARATE_STDERR, Order
+from zmesh._jobs.record import Order
 from zmesh._options.job_directories import hold, suffix_for
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._options.variables import GPUS, HOST_PATHS
@@ -67,12 +66,12 @@ class JobRunner:
         """
         environment = _variables(order, node, name)
         directory, command = "", order.command
-        if (details := environment.pop(COPY_VARIABLE, None)) and order.package:
+        if order.upload is not None and order.package:
             from zmesh._api import job_files
 
-            root, shared, needs, *_ = json.loads(details)
+            root, shared, needs = order.upload
             if needs is None or job_files.lacks(root, *needs):
-                directory = job_files.create(order.job_id, attempt, order.package, root)
+                directory = job_files.create(order.id, attempt, order.package, root)
                 if job_files.lacks(root, (), True):
                     command = _with_paths_of_copy(command, root, directory)
                 if SHARE_VARIABLE in environment:
@@ -83,14 +82,14 @@ class JobRunner:
         directory = job_environment.enter(environment, directory, order)
         os.chdir(directory)
         environment["PWD"] = directory
-        pipes = [os.pipe() for _ in range(2 if SEPARATE_STDERR in order.metadata else 1)]
+        pipes = [os.pipe() for _ in range(2 if order.has_separate_stderr else 1)]
         self._log, self._pipes = log, [reader for reader, _ in pipes]
         # The output of `zmesh run` must be complete, so the manager rotates its log as the client reads it.
-        self._rotates = not order.metadata.keys() & {FOLLOWED, SEPARATE_STDERR}
+        self._rotates = not order.is_followed
         stdout, stderr = pipes[0][1], pipes[-1][1]
         if order.home != node and is_in_place:
-            scripts = order.environment.get(outdated_scripts.VARIABLE, "{}")
-            os.write(stderr, os.fsencode(outdated_scripts.warning(directory, scripts, order.submitted_s)))
+            warning = outdated_scripts.warning(directory, order.script_checksums, order.submitted_s)
+            os.write(stderr, os.fsencode(warning))
         self._pid = os.posix_spawn(
             "/bin/sh",
             ["sh", "-c", command],
@@ -151,8 +150,8 @@ class JobRunner:
 
 def _variables(order: Order, node: str, name: str) -> dict[str, str]:
     """Return the environment variables of a job on the node with this ID and name."""
-    environment = {key: value for key, value in order.environment.items() if key != outdated_scripts.VARIABLE}
-    explicit = job_environment.decode(environment)[0].get("env_vars", {})
+    environment = dict(order.environment)
+    explicit = order.runtime_env.get("env_vars", {})
     if order.home != node:
         # Paths are specific to a host, so use this host's values unless the user has set them explicitly.
         from_host = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
@@ -165,12 +164,12 @@ def _variables(order: Order, node: str, name: str) -> dict[str, str]:
         environment = with_local_stand_in(
             from_submitter | from_host | {key: environment[key] for key in explicit if key in environment}
         )
-    if job_environment.has_ray_semantics(environment):
+    if order.has_ray_semantics:
         # As in Ray, inherit the node's variables and GPUs, which launch scripts set before they call `ray start`.
         submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
         address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
         environment = node_variables() | submitted | {"RAY_ADDRESS": address}
-    environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
+    environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.id}
     if order.resources.get("GPU"):  # expose only the reserved GPUs
         environment = {key: value for key, value in environment.items() if key not in GPUS}
         environment |= {key: os.environ[key] for key in GPUS if key in os.environ}

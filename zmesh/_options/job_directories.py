@@ -86,7 +86,7 @@ def suffix_for(uploaded_s: int) -> str:
 
 def _is_uploaded(directory: str, status: os.stat_result) -> bool:
     match = re.search(rf"-t(\d+){FILES_SUFFIX}$", directory)
-    if match is None:  # it has only written files, or is from a release before 0.4, which keeps none
+    if match is None:  # a kept directory has only written files; of any other without a time, nothing is kept
         return not os.path.basename(directory).startswith(KEPT_PREFIX)
     return status.st_mtime_ns == int(match[1]) * 10**9
 

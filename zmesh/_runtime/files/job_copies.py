@@ -1,8 +1,4 @@
-"""The copy in which a remote client's job runs. It is in the host's cache, and stays there until its files are fetched.
-
-Clients of later releases call `lacks`, `outdated`, `find_all` and `remove` by name, so keep their names, arguments and
-results.
-"""
+"""The copy in which a remote client's job runs. It stays in the host's cache until its files are fetched."""
 
 import functools
 import glob

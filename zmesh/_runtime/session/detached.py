@@ -7,8 +7,8 @@ Restarts, names and deaths therefore work as for any other actor. The owner runs
 packed class and arguments. It exits once its driver and all its actors have exited.
 
 An actor dies with its owner, so the owner is started on the node where the actor is expected to run. An actor that may
-restart on another node is called *durable*. zmesh/_detached/ replicates the creation request (the *order*) of such an
-actor on several hosts, and passes the request to a new owner if the first owner is lost.
+restart on another node is called *durable*. zmesh/_detached/ replicates the creation request of such an actor
+on several hosts, and passes the request to a new owner if the first owner is lost.
 """
 
 import functools
@@ -17,7 +17,7 @@ import threading
 import time
 import zlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from zmesh import _system
 from zmesh._base.lazy import Injected
@@ -62,11 +62,56 @@ def name_hash(full_name: tuple[str, str]) -> bytes:
     return bytes([zlib.crc32("\0".join(full_name).encode()) & 0xFF])
 
 
+class ActorRequest(NamedTuple):
+    """What an owner needs to create a detached actor.
+
+    Attributes:
+        spec: The arguments of `new_spec` for its creation task.
+        modules: The `modules` of that task.
+        args: The packed arguments of its constructor.
+        ready_deps: Whether each argument that is a ref is ready.
+        full_name: Its (namespace, name).
+        description: Its packed description, for handles that are found by name.
+        ordered: Whether its calls run in order.
+        key: The unique part of its ID, or b"" if the owner chooses that.
+        shapes: Its resource request and the fallbacks, without a preference for its first owner's node.
+        home: The node of its creator.
+        fits_now: Whether the owner's node was chosen because the actor's resources were free there.
+        job_config: The settings of the program that created it. Only a replicated request has them.
+    """
+
+    spec: dict[str, Any]
+    modules: Any
+    args: Any
+    ready_deps: list[bool]
+    full_name: tuple[str, str]
+    description: bytes
+    ordered: bool
+    key: bytes
+    shapes: list[Shape]
+    home: NodeID
+    fits_now: bool
+    job_config: dict[str, Any] | None = None
+
+
+class GroupRequest(NamedTuple):
+    """What a node needs to become the coordinator of a detached placement group."""
+
+    group: bytes
+    name: str
+    strategy: str
+    bundles: list[Shape]
+    description: bytes
+
+
 class RecordsInterface(Protocol):
     """The client for the replicated records of durable actors and groups. See zmesh/_detached/records.py."""
 
-    def add(self, instance_id: bytes, order: dict[str, Any], deps: list[Any], held: list[Any]) -> None:
-        """Replicate an actor or group of this node."""
+    def add_actor(self, actor_id: bytes, request: ActorRequest, deps: list[Any], held: list[Any]) -> None:
+        """Replicate an actor of this node."""
+
+    def add_group(self, request: GroupRequest) -> None:
+        """Replicate a group of this node."""
 
     def find(self, instance_id: bytes, *, stop: bool = False) -> object:
         """Look up a record, optionally marking it as killed."""
@@ -122,53 +167,52 @@ class Owner:
         self._session = active.require()
         self._session.environments.forget_program()
 
-    def keep_group(self, order: dict[str, Any]) -> None:
+    def keep_group(self, request: GroupRequest) -> None:
         """Replicate the record of a detached placement group that this node coordinates.
 
         The record is stored by other actors. If the driver started those actors itself, they would inherit its
         runtime_env, so the driver calls this method instead.
         """
-        records_of(self._session).add(order["group"], order, [], [])
+        records_of(self._session).add_group(request)
 
-    def make(self, order: dict[str, Any], deps: list[ObjectRef[Any]], held: list[ObjectRef[Any]]) -> Any:
+    def make(self, request: ActorRequest, deps: list[ObjectRef[Any]], held: list[ObjectRef[Any]]) -> Any:
         """Create an actor, or find the one that already has its name. Blocks until the name is registered.
 
         Args:
-            order: the creation request, as built by `Detached.create`.
             deps: the arguments that are refs.
             held: the refs that are nested in arguments or captured by the class.
 
         Returns:
-            A tuple of the named actor's handle, its packed description and whether this call created the actor,
-            followed by any warnings.
+            A tuple of the named actor's handle, its packed description, whether this call created the actor, and a
+            list of warnings.
         """
         session = self._session
         core, actors = session.core, session.actors
         if session.job != core.me:
             session.join(core.me, None)
             with session.reactor.turn():
-                core.effects.append(Send(core.node, Outlive(order.get("config", {}))))
+                core.effects.append(Send(core.node, Outlive(request.job_config or {})))
                 core.tasks.unhandled.report_immediately()
-        key, is_restart = order.get("key", b""), "config" in order
+        key, is_restart = request.key, request.job_config is not None
         # When restarting, keep an actor pending even if no live node can run it, instead of failing it. The only
         # suitable host may be restarting too.
         if is_restart:
             core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
-        _, name = order["called"]
-        ready = [ref for ref, is_ready in zip(deps, order["there"], strict=True) if is_ready]
+        _, name = request.full_name
+        ready = [ref for ref, is_ready in zip(deps, request.ready_deps, strict=True) if is_ready]
         self._copy_arguments(session, ready, name)
         from zmesh._options.environments import packages_in
 
-        packages = [actors.claim(oid) for _, oid, *_ in packages_in(order["spec"]["options"])]
+        packages = [actors.claim(oid) for _, oid, *_ in packages_in(request.spec["options"])]
         held += [ObjectRef(package, session) for package in packages if package is not None]
         inputs = Inputs([ref._entry for ref in deps], [ref._entry for ref in held])
         with session.reactor.lock:
-            spec = core.new_spec(core.me, num_returns=STREAMING, **order["spec"])
-            spec.modules = order["modules"]
+            spec = core.new_spec(core.me, num_returns=STREAMING, **request.spec)
+            spec.modules = request.modules
             handle = core.submission.new_actor(
-                spec, order["args"], inputs, 0, name=spec.name, ordered=order["ordered"], key=key
+                spec, request.args, inputs, 0, name=spec.name, ordered=request.ordered, key=key
             )
-        entry, description, created = actors.start_named(handle, order["called"], order["description"])
+        entry, description, created = actors.start_named(handle, request.full_name, request.description)
         if created:
             with session.reactor.turn():
                 core.actors.keep(handle)
@@ -179,16 +223,17 @@ class Owner:
         warnings = []
         if created and key.startswith(DURABLE_MARK) and not is_restart:
             try:
-                records_of(session).add(ref.binary(), order | {"config": session.environments.job_config}, deps, held)
+                replicated = request._replace(job_config=session.environments.job_config)
+                records_of(session).add_actor(ref.binary(), replicated, deps, held)
             except MeshError as error:
                 warnings.append(f"the detached actor {name!r} cannot move to another node if its own stops: {error}")
         # Wait until the actor's resources are allocated. Otherwise the driver could see them as free, and choose this
         # host for its next detached actor too.
-        if created and order.get("fits_now"):
+        if created and request.fits_now:
             creation, deadline = handle.actor.creation, time.monotonic() + ALLOCATION_TIMEOUT_S
             while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
                 time.sleep(0.01)
-        return ref, description, created, *warnings
+        return ref, description, created, warnings
 
     @staticmethod
     def _copy_arguments(session: "SessionInterface", refs: list[ObjectRef[Any]], name: str) -> None:
@@ -287,23 +332,22 @@ class Detached:
             name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")
         }
         spec_fields["options"] = spec.options | session.environments.package_for_detached(spec.options.get("env") or {})
-        # Owners and supervisors of other releases read these keys, so they must not be renamed.
-        order = {
-            "spec": spec_fields | {"shape": shape, "fallbacks": fallbacks},
-            "shapes": shapes,
-            "home": home.hex(),
-            "key": new_key(called, durable=drain == MOVE) if drain else b"",
-            "fits_now": node != home and not (host_of(shape) or group_of(shape)),
-            "modules": spec.modules,
-            "args": payload,
-            "called": called,
-            "description": description,
-            "ordered": ordered,
-            "there": [entry.status != PENDING for entry in inputs.deps],  # whether each argument is ready
-        }
+        request = ActorRequest(
+            spec=spec_fields | {"shape": shape, "fallbacks": fallbacks},
+            modules=spec.modules,
+            args=payload,
+            ready_deps=[entry.status != PENDING for entry in inputs.deps],
+            full_name=called,
+            description=description,
+            ordered=ordered,
+            key=new_key(called, durable=drain == MOVE) if drain else b"",
+            shapes=shapes,
+            home=home,
+            fits_now=node != home and not (host_of(shape) or group_of(shape)),
+        )
         refs_of = session.tasks.refs_of
-        ref, holder_description, created, *warnings = self.call(
-            self.owner_on(node), "make", order, refs_of(inputs.deps), refs_of(inputs.held)
+        ref, holder_description, created, warnings = self.call(
+            self.owner_on(node), "make", request, refs_of(inputs.deps), refs_of(inputs.held)
         )
         with session.reactor.turn():
             session.core.effects.extend(Warn("detached.cannot_move", text) for text in warnings)

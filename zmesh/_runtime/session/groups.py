@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._base.log import warn
 from zmesh._core.shapes import BUNDLE, GROUP_ID_BYTES, bundle_names, group_of
-from zmesh._runtime.session.detached import new_key, records_of
+from zmesh._runtime.session.detached import GroupRequest, new_key, records_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._wire.constraints import is_label
@@ -66,19 +66,19 @@ class Groups:
             session.actors.await_name(name, attempts)
             attempts += 1
         if durable:
-            order = {"group": group, "called": (GROUPS, name), "creation": (name, strategy, bundles, description)}
-            if why := self._supervise(home, order):
+            request = GroupRequest(group, name, strategy, bundles, description)
+            if why := self._supervise(home, request):
                 warn(
                     "detached.cannot_move",
                     f"the detached placement group {name or group.hex()} will stop with its node: {why}",
                 )
         return group
 
-    def _supervise(self, home: bytes, order: dict[str, Any]) -> str:
+    def _supervise(self, home: bytes, request: GroupRequest) -> str:
         """Have a detached group outlive its node. Return why it cannot, or ""."""
         detached = self._session.actors.detached
         try:
-            detached.call(detached.owner_on(home), "keep_group", order)
+            detached.call(detached.owner_on(home), "keep_group", request)
         except MeshError as error:
             return str(error)
         return ""

@@ -1,26 +1,26 @@
-"""Exchanges the records of a job table with the actors that hold the tables of other hosts."""
+"""Exchanges the records of a table with the actors that hold the tables of other hosts."""
 
 import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Generic
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
-from zmesh._jobs.job_table import JobTable, Member
-from zmesh._jobs.record import Record
+from zmesh._replication.record import R
+from zmesh._replication.table import Member, ReplicatedTable
 from zmesh.runtime_context import get_runtime_context
 
-PROBE_INTERVAL_S = 5.0  # how often peers are probed, to detect a manager that has lost its records
+PROBE_INTERVAL_S = 5.0  # how often peers are probed, to detect an actor that has lost its records
 START_TIMEOUT_S = 20.0  # a host whose actor takes longer to start is skipped until the actor replies
 NOT_READY = object()
 
 _log = logging.getLogger("zmesh.jobs")
 
 
-class Peers:
-    """The connections of one job table to its peers. Call `send` and `receive` with the lock held.
+class Peers(Generic[R]):
+    """The connections of one table to its peers. Call `send` and `receive` with the lock held.
 
     Args:
         me: The node ID of this host.
@@ -32,7 +32,7 @@ class Peers:
     def __init__(
         self,
         me: str,
-        table: JobTable,
+        table: ReplicatedTable[R],
         lock: threading.Condition,
         connect: Callable[[str], Any],
         wake: Callable[[], None],
@@ -45,10 +45,10 @@ class Peers:
         self.other_pythons: set[str] = set()  # minor Python versions of incompatible members
         self._handles: dict[str, Any] = {}  # actor handles, by node ID
         self._connecting: set[str] = set()  # nodes whose actors are being looked up or created
-        self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
+        self._in_flight: dict[str, tuple[Any, list[R]]] = {}  # {node: (ref of its reply, the records sent)}
         self._awaited_since_s: dict[str, float] = {}  # monotonic start of the wait for each first reply
         self._probed_s = 0.0
-        self._probes: dict[str, list[Record]] = {}  # probes that wait for the handle of their node's actor
+        self._probes: dict[str, list[R]] = {}  # probes that wait for the handle of their node's actor
 
     @property
     def is_busy(self) -> bool:
@@ -56,7 +56,7 @@ class Peers:
         return bool(self._connecting or self._in_flight)
 
     def members(self) -> dict[str, Member]:
-        """Return the live hosts that can run jobs. Also mark leaving hosts in the table, and update `other_pythons`."""
+        """Return the live hosts that can run work. Also mark leaving hosts in the table, and update `other_pythons`."""
         status = internal.node_status()
         this_host = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
         eligible = [member for member in status.get("members") or [this_host] if member["total"]]
@@ -94,7 +94,7 @@ class Peers:
                     self._awaited_since_s.pop(node, None)
                     self._table.on_reply(node, records, reply)
 
-    def send(self, updates: dict[str, list[Record]], members: Mapping[str, Member], now: float) -> None:
+    def send(self, updates: dict[str, list[R]], members: Mapping[str, Member], now: float) -> None:
         """Send {node: records} and any probes that are due. A host gets nothing while its previous reply is pending."""
         self._handles = {node: handle for node, handle in self._handles.items() if node in members}
         self._awaited_since_s = {node: since_s for node, since_s in self._awaited_since_s.items() if node in members}

@@ -1,0 +1,1 @@
+"""Replicated records of work that outlives any one host: jobs, detached actors and detached placement groups."""
