@@ -336,8 +336,6 @@ def test_only_the_table_of_capabilities_tests_versions():
     exempt = (
         "zmesh._wire.versions",
         "zmesh._options.uv_projects",  # the versions of other packages
-        "zmesh.data._identity.released_expressions",  # the release whose cache key is wanted, not that of a peer
-        "zmesh.data._identity.released_plans",  # likewise
     )
     modules = [module for module in FILES if not is_allowed(module, (*exempt, "tests"))]
     assert [f"{module}:{line}" for module in modules for line in version_tests(tree_of(module))] == []

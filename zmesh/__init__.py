@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._base import start as _start  # noqa: F401
 from zmesh._base.lazy import Injected, lazy_exports
-from zmesh._moved import MOVED, AliasImporter
 from zmesh._version import __version__
 
 if TYPE_CHECKING:  # for type checkers and editors; at run time each name is imported when it is first used
@@ -125,11 +124,8 @@ _ALTERNATIVES = {  # what to use instead of a name that Ray has and zmesh does n
 
 __all__ = ["__version__", *_MODULES, *sorted(name for names in _EXPORTS.values() for name in names)]
 
-
-_OLD_MODULES = tuple(path.removeprefix("zmesh.") for path in MOVED if path.count(".") == 1)
-
 if not TYPE_CHECKING:  # with a __getattr__, type checkers would accept any name
-    __getattr__, __dir__ = lazy_exports(__name__, _EXPORTS, _MODULES + _OLD_MODULES, advice=_ALTERNATIVES.get)
+    __getattr__, __dir__ = lazy_exports(__name__, _EXPORTS, _MODULES, advice=_ALTERNATIVES.get)
 
 
 def _detached_records(session: Any) -> Any:
@@ -139,7 +135,6 @@ def _detached_records(session: Any) -> Any:
 
 
 Injected.detached_records = _detached_records
-sys.meta_path.append(AliasImporter())
 
 if sys.platform == "win32":  # from here on, the first use raises an error that points to WSL 2
     from zmesh import _system  # noqa: F401

@@ -64,7 +64,6 @@ class JobDetails:
     type: str = "SUBMISSION"
     runtime_env: dict[str, Any] | None = field(default=None, repr=False)
 
-    __zmesh_added__ = ("runtime_env",)  # see _memo/keys.py
     __repr__ = redacted_repr
 
     @property

@@ -20,9 +20,11 @@ import types
 from collections.abc import Iterable
 from typing import Any
 
+import msgpack
+
 from zmesh._base import pickling
 from zmesh._base.formats import check_format
-from zmesh._moved import current_path
+from zmesh._moved import MERGED, current_name, current_path
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.values import by_value, foreign_classes, serialization, task_errors, tensors
 from zmesh._version import __version__
@@ -35,7 +37,7 @@ _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _ANY_HEADER = re.compile(rb"\x80\x05\x8c\x0bzmesh v(\d{4})0")
 
 # {alias: the modules that hold or held its names, newest first}. When names move to another module, add it at the
-# front. Never remove an alias: stored pickles name it. Format 1 names module paths instead; see `zmesh._moved`.
+# front. Never remove an alias: stored pickles name it. For the paths of other modules, see `zmesh._moved`.
 MODULES = {
     "code": ("zmesh._runtime.values.by_value",),
     "code-classes": ("zmesh._runtime.values.classes",),
@@ -183,9 +185,10 @@ def find(stable: str) -> Any:
         AttributeError: this release has no such name.
     """
     place, _, name = stable.partition(":")
-    for module in MODULES.get(place, (place,)):
+    for old_module in MODULES.get(place, (place,)):
+        module, qualified_name = current_name(old_module, name)
         try:
-            found = _attribute(importlib.import_module(module), name)
+            found = _attribute(importlib.import_module(module), qualified_name)
         except ModuleNotFoundError as error:
             if not f"{module}.".startswith(f"{error.name}."):
                 raise  # the module exists, but needs a package that is not installed
@@ -214,7 +217,7 @@ def task_error(
     pickled_cause: bytes | None, class_name: str, text: str, function: str, pid: int, traceback_text: str
 ) -> BaseException:
     """Rebuild the error of a task. If its original class cannot be loaded, the result is a plain TaskError."""
-    cause = task_errors._loaded_error(pickled_cause)
+    cause = task_errors._loaded_error(pickled_cause and _nested(pickled_cause))
     error = task_errors._task_error(cause, class_name, text, function, pid, traceback_text)
     object.__setattr__(error, "__cause__", RemoteTraceback(traceback_text))
     return error
@@ -244,12 +247,50 @@ def unpack(content: memoryview) -> Any:
 
 class _Unpickler(foreign_classes.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        """Follow the internal paths of format 1 to where their names are today."""
-        module = current_path(module)
+        """Follow the old paths and names of zmesh to where they are today."""
+        module, name = current_name(module, name)
+        if merged := MERGED.get(f"{module}:{name}"):
+            function, argument = merged
+            return functools.partial(find(function), argument)
+        if name == "subimport" and module.startswith("cloudpickle."):
+            return _import_module
         if module in _ALIASES:
-            return find(f"{_ALIASES[module]}:{name}")
+            return _NESTED_LOADERS.get((_ALIASES[module], name)) or find(f"{_ALIASES[module]}:{name}")
         return super().find_class(module, name)
 
 
 class _ThawingUnpickler(_Unpickler, serialization._Thawing):
     pass
+
+
+def _import_module(name: str) -> types.ModuleType:
+    """Import a module that was pickled with a function.
+
+    cloudpickle includes each submodule that is named like an attribute in the function's code, such as `zmesh.local`
+    for `settings.local`. So a module of zmesh that no longer exists is replaced by an empty one.
+    """
+    path = current_path(name)
+    try:
+        return importlib.import_module(path)
+    except ModuleNotFoundError as error:
+        if not str(error.name).startswith("zmesh."):
+            raise
+        return types.ModuleType(name)
+
+
+def _nested(pickled: bytes) -> bytes:
+    """Wrap a pickle inside a stored value, so that `pickle.loads` passes it to `loads`."""
+    return pickle.dumps(pickling.Call(loads, pickled))
+
+
+def _unpack_error(blob: bytes) -> BaseException:
+    *details, cause = msgpack.unpackb(blob)
+    return task_errors.unpack_error(msgpack.packb([*details, cause and _nested(cause)]))
+
+
+def _open_definition(digest: bytes, blob: bytes, name: str) -> Any:
+    return by_value._open(digest, _nested(blob), name)
+
+
+# {(alias, name): its replacement}, for the functions to which format 1 passes another pickle.
+_NESTED_LOADERS = {("task-errors", "unpack_error"): _unpack_error, ("code", "_open"): _open_definition}

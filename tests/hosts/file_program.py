@@ -39,9 +39,9 @@ if __name__ == "__main__":
     is_plain, functions, own = "--plain" in sys.argv, {}, []
     if not is_plain:
         import zmesh
-        from zmesh._runtime.connect import written_files  # the path that earlier releases have too
+        from zmesh._base import plural
 
-        written_files.some.__globals__["NAMED_MAX"] = 100
+        plural.NAMED_MAX = 100
     for host, resends, *step in json.loads(sys.argv[1]):
         if is_plain or not host:
             time.sleep(0 if is_plain else 0.05)  # the clocks of two hosts cannot order closer events

@@ -6,9 +6,7 @@ import itertools
 import os
 import pickle
 import random
-import sys
 import threading
-import time
 import uuid
 
 import pytest
@@ -25,11 +23,8 @@ from pyarrow import csv  # noqa: E402
 import zmesh  # noqa: E402
 from tests import s3  # noqa: E402
 from zmesh import data  # noqa: E402
-from zmesh._memo.calls import _ref_digest  # noqa: E402
 from zmesh._memo.digests import digest  # noqa: E402
-from zmesh._memo.folder import Folder  # noqa: E402
-from zmesh._memo.keys import Scheme, keys_of, split_digests  # noqa: E402
-from zmesh.data._identity import descriptions, expression_keys, released_code, released_plans  # noqa: E402
+from zmesh.data._identity import descriptions  # noqa: E402
 from zmesh.data.aggregate import Quantile  # noqa: E402
 from zmesh.data.datasource import FileBasedDatasource  # noqa: E402
 from zmesh.data.expressions import col, lit, when  # noqa: E402
@@ -42,7 +37,7 @@ def two_cpus():
 
 
 def key(value):
-    return split_digests(digest(value, repr))[0]
+    return digest(value, repr)
 
 
 def rows():
@@ -118,16 +113,6 @@ def test_a_key_does_not_depend_on_what_the_dataset_has_done(tmp_path):
     assert key(files) == key(pickle.loads(cloudpickle.dumps(files))) == before
 
 
-def test_the_keys_of_earlier_releases_do_not_need_the_modules_of_the_engine(monkeypatch):
-    dataset = data.range(3).map(dict).sort("id").join(data.range(2), "inner")
-    before = split_digests(digest(dataset, repr))
-    assert len({*before}) == 3
-    released_code.load.cache_clear()
-    for name in [name for name in sys.modules if name.startswith("zmesh.data._engine")]:
-        monkeypatch.setitem(sys.modules, name, None)
-    assert split_digests(digest(dataset, repr)) == before
-
-
 def test_different_datasets_have_different_keys():
     one, other, lock = data.range(1), data.range(2), threading.Lock()
     datasets = [
@@ -143,7 +128,7 @@ def test_different_datasets_have_different_keys():
     ]
     captured = [data.range(count).map(dict, fn_args=[lock]) for count in (1, 2)]  # a lock cannot be hashed
     datasets += [eval("lambda: rows", {"__name__": "__main__", "rows": one}) for one in captured]
-    keys = [one for value in datasets for one in {*split_digests(digest(value, repr))}]  # also of earlier releases
+    keys = [*map(key, datasets)]
     assert len({*keys}) == len(keys)
 
 
@@ -179,8 +164,7 @@ def test_an_argument_counts_as_it_was_during_the_call(tmp_path):
     ]
     for number, make in enumerate(makers):
         datasets = [make(0), make(1)]
-        first, second = ({*split_digests(digest(one, repr))} for one in datasets)
-        assert not first & second, number
+        assert key(datasets[0]) != key(datasets[1]), number
 
 
 def test_an_argument_that_cannot_be_copied_is_passed_on():
@@ -205,57 +189,8 @@ def test_rows_that_can_behave_differently_share_no_key():
     dicts = [[{"a": 1, "b": None}, {"a": 1}], [{"c": 1}, {"a": 1}]]
     values = [row["f"] for one in dicts for row in data.from_items([{"f": f} for f in one]).take_all()]
     values += data.from_items([{"a": 1}]).union(data.from_items([{"b": 1}])).take(1)
-    keys = [one for value in [*values, {"a": 1}] for one in {*split_digests(digest(value, repr))}]
+    keys = [*map(key, [*values, {"a": 1}])]
     assert len({*keys}) == len(keys)
-
-
-@pytest.fixture
-def cached(tmp_path, two_cpus):
-    """A cached function, and a function that stores a result for it as 0.3.0 would have."""
-
-    def function(rows):
-        return uuid.uuid4().hex
-
-    def store(value, result, used_s):
-        keys = keys_of({"function": digest((function, ""), repr), "=rows": digest(value, _ref_digest)})
-        (place,) = (path.name for path in (tmp_path / "memo").iterdir() if path.is_dir())
-        Folder(tmp_path / "memo").write(f"{place}/{keys[Scheme.RELEASE_0_3]}", result)
-        os.utime(tmp_path / "memo" / place / keys[Scheme.RELEASE_0_3], (used_s, used_s))
-
-    remote = zmesh.remote(memo=tmp_path / "memo")(function)
-    zmesh.get(remote.remote(None))
-    return lambda value: zmesh.get(remote.remote(value)), store
-
-
-def test_earlier_keys_are_computed_only_after_a_miss(cached, monkeypatch):
-    call, store = cached
-    first, replays = call(data.range(1)), []
-    store(data.range(1), "old", time.time())
-    monkeypatch.setattr(released_plans, "rebuild_dataset", lambda *args: replays.append(args))
-    assert call(data.range(1)) == first
-    assert not replays
-    call(data.range(2))
-    assert replays
-
-
-@pytest.mark.parametrize(
-    ("module", "name"), [(released_plans, "rebuild_dataset"), (expression_keys, "rebuild_expression")]
-)
-def test_an_error_in_a_replay_is_a_miss(cached, monkeypatch, module, name):
-    call, _ = cached
-    monkeypatch.setattr(module, name, lambda *args: 1 / 0)
-    assert call([data.range(1), col("a")]) == call([data.range(1), col("a")])
-
-
-@pytest.mark.parametrize("is_stale", [False, True])
-@pytest.mark.parametrize("wrap", [lambda rows: rows, lambda rows: [zmesh.put(rows)], lambda rows: lambda: rows])
-def test_an_earlier_result_is_ignored_if_a_local_file_is_newer(cached, tmp_path, wrap, is_stale):
-    call, store = cached
-    (tmp_path / "a.txt").write_text("text")
-    os.utime(tmp_path / "a.txt", (2000, 2000))
-    value = wrap(data.read_text(tmp_path / "a.txt"))
-    store(value, "old", 1000 if is_stale else 3000)
-    assert [call(value) == "old" for _ in range(2)] == [not is_stale] * 2
 
 
 def test_a_delta_table_is_identified_by_its_version(tmp_path):
@@ -385,27 +320,6 @@ def test_a_key_changes_with_a_local_file_of_a_datasource(tmp_path):
         (tmp_path / "new").rename(tmp_path / "a.txt")
         keys.append(key(data.read_datasource(Lines(tmp_path))))
     assert keys[0] == keys[2] != keys[1]
-
-
-@pytest.mark.parametrize("is_stale", [False, True])
-def test_an_earlier_result_is_ignored_if_an_object_is_newer(cached, server, is_stale):
-    call, store = cached
-    name = f"{uuid.uuid4().hex}.txt"
-    assert server.put(name, b"text")
-    value = data.read_text(server.url(name))
-    store(value, "old", time.time() + (-60 if is_stale else 60))
-    assert [call(value) == "old" for _ in range(2)] == [not is_stale] * 2
-
-
-def test_an_earlier_result_is_ignored_if_an_object_has_changed_since_it_was_listed(cached, server):
-    call, store = cached
-    name = f"{uuid.uuid4().hex}.txt"
-    assert server.put(name, b"one")
-    value = data.read_text(server.url(name))
-    key(value)  # this waits until a rewrite changes the object's time
-    store(value, "old", time.time())
-    client().pipe_file(f"{s3.BUCKET}/{name}", b"two")
-    assert call(value) != "old"
 
 
 @pytest.mark.expects_warnings("memo.no_file_times")

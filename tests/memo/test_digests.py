@@ -10,7 +10,6 @@ import pytest
 pytest.importorskip("joblib")
 
 from zmesh._memo.digests import digest
-from zmesh._memo.keys import join_digests, keys_of, split_digests
 
 pytestmark = pytest.mark.slow  # CI installs the extras for slow tests
 
@@ -71,18 +70,10 @@ def test_values_that_differ_have_other_digests() -> None:
 
 
 @pytest.mark.parametrize("source", ["random import random", "random import gauss", "numpy.random import rand"])
-def test_the_state_of_a_global_generator_counts_only_in_the_former_key(source: str) -> None:
+def test_the_state_of_a_global_generator_does_not_count(source: str) -> None:
     space: dict[str, Any] = {"__name__": "__main__"}
     exec(f"from {source} as draw\ndef f(): return draw()", space)
     for value in (space["f"], [space["draw"]]):
-        current, former, *_ = keys_of({"function": digest(value, str)})
+        before = digest(value, str)
         space["draw"].__self__.seed()
-        later = keys_of({"function": digest(value, str)})
-        assert later[0] == current
-        assert later[1] != former
-
-
-@pytest.mark.parametrize(("digests", "text"), [("aaaaa", "a"), ("abbaa", "a\0b"), ("aabaa", "a\0a\0b")])
-def test_digests_are_sent_as_earlier_releases_expect_if_possible(digests, text):
-    assert join_digests(list(digests)) == text
-    assert split_digests(text) == list(digests)
+        assert digest(value, str) == before

@@ -1,32 +1,49 @@
-"""Names that programs and pickles of earlier releases use, and that the records of the surface do not list."""
+"""Old module paths and names open in stored pickles, and nowhere else."""
 
 import importlib
-import pickle
+import importlib.util
 
-import msgpack
 import pytest
 
-import zmesh
+from tests.releases.history import extract_release
+from tests.releases.test_memo_keys import run
+from zmesh import _moved, stored
+
+EVERY_RELEASE = ("expression", "objects", "error", "function", "remote function", "submodules", "module")
 
 
-@pytest.mark.parametrize("name", ["nodes", "status", "cluster_resources", "available_resources", "get_gpu_ids"])
-def test_zmesh_api_has_the_functions_that_left_it(name):
-    assert getattr(importlib.import_module("zmesh.api"), name) is getattr(zmesh, name)
+def load_global(module, name):
+    return stored.loads(f"c{module}\n{name}\n.".encode())
 
 
-def test_a_task_error_with_six_fields_loads():
-    unpack = pickle.loads(b"czmesh.runtime.serialization\nunpack_error\n.")
-    assert "no luck" in str(unpack(msgpack.packb(["ValueError", "no luck", "f", 1, "", b""])))
+@pytest.mark.parametrize("path", ["zmesh.api", "zmesh.runtime", "zmesh.rl.learners"])
+def test_an_old_path_cannot_be_imported(path):
+    assert path in _moved.MOVED
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module(path)
+
+
+@pytest.mark.slow
+def test_every_row_leads_to_something_that_exists():
+    pytest.importorskip("polars")
+    pytest.importorskip("gymnasium")
+    assert [old for old in _moved.MOVED if importlib.util.find_spec(_moved.current_path(old)) is None] == []
+    assert all(callable(load_global(*old.split(":"))) for old in [*_moved.RENAMED, *_moved.MERGED])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "other", "expected"), [("_floor_divide", 2, -4), ("_modulo", 2, 1), ("_is_in", (-7,), True)]
+    ("commit", "cases"),
+    [
+        ("8ba8d941", EVERY_RELEASE),
+        ("7d573ba2", EVERY_RELEASE),
+        ("c5f72b68", (*EVERY_RELEASE, "dataset")),
+        ("0682cdef", (*EVERY_RELEASE, "dataset", "preprocessor")),
+        ("16dc45a2", (*EVERY_RELEASE, "dataset", "preprocessor")),
+    ],
 )
-def test_the_functions_in_pickles_of_expressions_work(name, other, expected):
-    pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
-    from zmesh.data.expressions import Expr, col
-
-    same, function = (pickle.loads(f"czmesh.data.expressions\n{one}\n.".encode()) for one in ("_same", name))
-    expression = Expr(function, [col("a"), Expr(same, [other], "")], "")
-    assert expression.compute(lambda _: pa.array([-7])).to_pylist() == [expected]
+def test_values_that_name_internal_modules_open(commit, cases, tmp_path):
+    for package in ("gymnasium", "pandas", "polars"):
+        pytest.importorskip(package)
+    written = run(tmp_path, extract_release(commit, tmp_path / "release"), "stored_values.py", "write", *cases)
+    assert run(tmp_path, "", "stored_values.py", "open", *cases) == written

@@ -1,6 +1,6 @@
 """The dicts that a dataset gives to user code if their keys differ from those of its other rows.
 
-Programs written for release 0.2.0 and for 0.3.0 expect different keys in them, and these classes serve both.
+A program may treat a key that only other rows have as absent or as None, and these classes serve both.
 """
 
 import copy
@@ -18,8 +18,7 @@ from zmesh._base.pickling import Call
 _NO_DEFAULT: Any = object()
 _TORCH_PROTOCOL = 2
 
-# Unpickles as `pickling.new_sparse_dict`. In a process that lacks it, because it has an earlier release or no zmesh at
-# all, the fallback returns a plain dict instead.
+# Unpickles as `pickling.new_sparse_dict`. In a process without zmesh, the fallback returns a plain dict instead.
 _MODULES = Call(getattr, Call(importlib.import_module, "sys"), "modules")
 _PICKLING = Call(operator.methodcaller("get", "zmesh._base.pickling"), _MODULES)
 _CONSTRUCTOR = Call(getattr, _PICKLING, "new_sparse_dict", operator.itemgetter(0))
@@ -110,7 +109,7 @@ class Unpadded(_SparseDict):
     def __delitem__(self, key: Any) -> None:
         self.pop(key)
 
-    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
+    def __zmesh_key__(self) -> Any:
         """Return what cache keys hash. No plain dict behaves like this one, so none may share a result with it."""
         return "unpadded dict", dict(self), {*self.optional}
 
@@ -163,7 +162,7 @@ class Padded(_SparseDict):
         self[key] = value = self.get(key, default)
         return value
 
-    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
+    def __zmesh_key__(self) -> Any:
         """Return what cache keys hash. No plain dict behaves like this one, so none may share a result with it."""
         return "padded dict", dict(self), [*filter(self.hides, self.optional)]
 

@@ -19,7 +19,7 @@ from zmesh._base.extras import missing_package
 from zmesh._base.log import warn
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
-from zmesh._memo.keys import Deferred, Scheme, completed, files_of, have_changed, join_digests, keys_of, latest_stamp
+from zmesh._memo.keys import files_of, have_changed, key_of
 from zmesh._runtime.session.class_updates import ANY_VERSION
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.share.worker import shared
@@ -99,7 +99,6 @@ class Memo:
         module, name = (getattr(function, one, "") for one in ("__module__", "__qualname__"))
         self._place = re.sub(r"[^\w.-]+", "-", f"{module}.{name or type(function).__name__}")[-100:].lstrip(".-")
         self._checked = False
-        self._failed = False  # only workers of releases before 0.5.0 read it
         self._code = ""
         self._classes = b""  # the `_class_digests` of the refs that the function uses
         self._excerpt: CapturedGlobals | None = None  # detects changes in the globals that the function uses
@@ -123,15 +122,15 @@ class Memo:
         classes: list[type[Any]] = []
         digests = {name: _digest_or_none(value, refs, classes) for name, value in names.items()}
         known = self.function_digest() | {name: found for name, found in digests.items() if found is not None}
-        file, call = self._locate(known) if None not in digests.values() else ("", "")
-        run = functools.partial(submit, file or completed(known), *args, **kwargs)
+        file = self._locate(known) if None not in digests.values() else ""
+        run = functools.partial(submit, file or known, *args, **kwargs)
         assert self._excerpt is not None
         versions = session.values.classes.sent.current(dict.fromkeys(classes + self._excerpt.classes))
         versions |= _class_versions(refs + self._excerpt.refs)
         if file and self._folder.has(file):
-            return MemoizedRef(session, call, versions, lambda: self._load_or_run(session, file, run))
+            return MemoizedRef(session, file, versions, lambda: self._load_or_run(session, file, run))
         ref = run()
-        return MemoizedRef(session, call, versions, lambda: ref)
+        return MemoizedRef(session, file, versions, lambda: ref)
 
     def function_digest(self) -> dict[str, str]:
         """Return the digest of the function and everything it refers to, which may change between calls."""
@@ -144,12 +143,12 @@ class Memo:
             self._excerpt = CapturedGlobals()
             _, self._excerpt.refs = serialization.dumps_function(self._function, captured=self._excerpt)
             self._classes = _class_digests(self._excerpt.refs)
-            self._code = _digest((self._function, self._version), _ref_digest, lazy=True)
+            self._code = _digest((self._function, self._version), _ref_digest)
         return {_FUNCTION: self._code}
 
     def for_map(self) -> Callable[..., Any]:
         """Return a callable for `map`, which looks up and caches each item's result in the worker."""
-        return functools.wraps(self._function)(functools.partial(self, completed(self.function_digest())))
+        return functools.wraps(self._function)(functools.partial(self, self.function_digest()))
 
     def _load_or_run(self, session: "Session", file: str, run: Callable[[], ObjectRef[Any]]) -> ObjectRef[Any]:
         """Load a cached result. If it has been removed or cannot be read, recompute it."""
@@ -169,8 +168,8 @@ class Memo:
             file = known
         else:
             values = self._names(args, kwargs)
-            late = {name: _digest(value, _ref_digest, lazy=True) for name, value in values.items() if name not in known}
-            file, _ = self._locate(known | late)
+            late = {name: _digest(value, _ref_digest) for name, value in values.items() if name not in known}
+            file = self._locate(known | late)
         found = self._read(file) if self._folder.has(file) else None
         if found is not None:
             return found[0]
@@ -209,27 +208,9 @@ class Memo:
         bound.apply_defaults()
         return {f"={name}": value for name, value in bound.arguments.items()}
 
-    def _locate(self, digests: dict[str, str]) -> tuple[str, str]:
-        """Return the file that has or will have a call's result, and the digest that identifies the call in others."""
-        keys = [f"{self._place}/{key}" for key in keys_of(digests)]
-        is_deferred = any(isinstance(text, Deferred) for text in digests.values())
-        if (is_deferred or keys[Scheme.RELEASE_0_3] != keys[0]) and self._folder.has(keys[0]):
-            return keys[0], keys[0]
-        if is_deferred:
-            digests = completed(digests)
-            keys = [f"{self._place}/{key}" for key in keys_of(digests)]
-        file, seeded, format_1, format_2, release_0_3 = keys
-        modified_s = latest_stamp(digests.values())
-        if seeded != file and self._folder.has(seeded):
-            file = seeded
-        elif release_0_3 not in (file, seeded) and self._folder.has(release_0_3, used_after_s=modified_s):
-            file = release_0_3
-        elif format_2 not in (file, seeded) and self._folder.has(format_2, used_after_s=modified_s):
-            file = format_2
-        call = join_digests([file, file, format_1])
-        if format_1 not in (file, seeded) and self._folder.has(format_1) and not self._folder.has(file):
-            file = format_1
-        return file, call
+    def _locate(self, digests: dict[str, str]) -> str:
+        """Return the file that has or will have a call's result. Its name identifies the call in the keys of others."""
+        return f"{self._place}/{key_of(digests)}"
 
     def _read(self, file: str) -> tuple[Any] | None:
         try:
@@ -261,9 +242,7 @@ def read_marker(folder: Folder, *, create: bool = True) -> bytearray | None:
     return mark
 
 
-def _digest(
-    value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None, *, lazy: bool = False
-) -> str:
+def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None) -> str:
     """Return a string that identifies a value. See `digests.digest`."""
     if type(value) in _PLAIN:
         return f"{type(value).__name__} {value!r}"
@@ -274,7 +253,7 @@ def _digest(
     except ImportError as error:
         raise missing_package("memo=", "joblib") from error
     try:
-        return digest(value, of_ref, classes, lazy=lazy)
+        return digest(value, of_ref, classes)
     except Exception as error:
         if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
             raise  # of a ref whose value is needed
@@ -293,7 +272,7 @@ def _digest_or_none(value: Any, refs: list[Any], classes: list[type[Any]]) -> st
         return _ref_digest_nowait(ref)
 
     try:
-        return _digest(value, of_ref, classes, lazy=True)
+        return _digest(value, of_ref, classes)
     except _PendingRefError:
         return None
 

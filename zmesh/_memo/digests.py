@@ -21,23 +21,9 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._base.user_modules import is_user_module
-from zmesh._memo import released
-from zmesh._memo.keys import (
-    ALWAYS_CHANGED,
-    BASES,
-    RELEASES,
-    Deferred,
-    Digest,
-    FileStamps,
-    Scheme,
-    file_stamp,
-    files_of,
-    have_changed,
-    join_digests,
-    latest_stamp,
-    split_digests,
-    stamped,
-)
+from zmesh._memo.keys import ALWAYS_CHANGED, Digest, FileStamps, file_stamp, files_of, have_changed
+from zmesh._memo.names import is_own, path_of
+from zmesh._moved import hashed_path
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -49,78 +35,42 @@ from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 
 _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
-_RECENT = (Scheme.CURRENT, Scheme.RELEASE_0_3)
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
 
-# {(id(), scheme): (function or class, what notices its changes, digest, `differing`, `modified_s`, `files`)}
-_roots: dict[tuple[int, Scheme], tuple[Any, CapturedGlobals, str, set[Scheme], float, FileStamps]] = {}
+# {id(): (function or class, what notices its changes, digest, `files`)}
+_roots: dict[int, tuple[Any, CapturedGlobals, str, FileStamps]] = {}
 
 
 @dataclass(slots=True)
 class _Pass:
-    """One pass over a value. It collects in `differing` the schemes whose digest may differ from that of their base."""
+    """One pass over a value."""
 
     of_ref: Callable[[ObjectRef[Any]], str]
-    scheme: Scheme
-    differing: set[Scheme] = field(default_factory=set)
     classes: list[type[Any]] = field(default_factory=list)
-    cache: dict[Any, Any] = field(default_factory=dict)  # for `__zmesh_key__`
+    substitutes: dict[int, tuple[Any, Any]] = field(default_factory=dict)  # {id(): (value, its `__zmesh_key__`)}
     files: dict[str, tuple[int, ...] | None] = field(default_factory=dict)  # the stamps of the files in the value
-
-    @property
-    def modified_s(self) -> float:
-        """When a file that the value depends on was last modified, or 0."""
-        return float(self.cache.get("modified_s", 0))
-
-    def note_modified(self, modified_s: float) -> None:
-        self.cache["modified_s"] = max(self.modified_s, modified_s)
 
 
 @ray_mode.durable_pickle()
-def digest(
-    value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None, *, lazy: bool = False
-) -> str:
+def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None) -> str:
     """Return a digest of a value, 32 hexadecimal digits. Thread-safe; runs user code.
-
-    A value that earlier releases hashed differently has several digests; see keys.py.
 
     Args:
         of_ref: Returns the digest of a ref inside the value.
         classes: Collects the classes in the value that are pickled by value.
-        lazy: Return a `Deferred` if the value contains an instance with `__zmesh_key__`.
 
     Raises:
         Exception: The value cannot be pickled, or `of_ref` raised an exception.
     """
-    first = _Pass(of_ref, Scheme.CURRENT)
-    current = _digest(value, first, [])
+    this_pass = _Pass(of_ref)
+    text = _digest(value, this_pass, [])
     if classes is not None:
-        classes += first.classes
-    complete = functools.partial(_with_earlier_digests, value, of_ref, current, first.differing)
-    result: Digest
-    if lazy and Scheme.RELEASE_0_3 in first.differing:
-        result = Deferred(current)
-        result.complete = functools.cache(complete)
-    elif first.files:
-        result = Digest(complete())
-    else:
-        return complete()
-    result.files = first.files
+        classes += this_pass.classes
+    if not this_pass.files:
+        return text
+    result = Digest(text)
+    result.files = this_pass.files
     return result
-
-
-@ray_mode.durable_pickle()
-def _with_earlier_digests(
-    value: Any, of_ref: Callable[[ObjectRef[Any]], str], current: str, differing: set[Scheme]
-) -> str:
-    digests = [current]
-    for scheme, base in BASES.items():
-        digests.append(digests[base])
-        if scheme in differing:
-            with contextlib.suppress(Exception):  # for example, a plan cannot be rebuilt; that is only a cache miss
-                this_pass = _Pass(of_ref, scheme)
-                digests[-1] = stamped(_digest(value, this_pass, []), this_pass.modified_s)
-    return join_digests(digests)
 
 
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
@@ -140,9 +90,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Add a value to the digest. The pickler calls this for each part of a value."""
         if isinstance(value, str | int | float | bytes):
             super().save(value)
-        elif isinstance(value, type) and released.is_own(value) and id(value) not in self.memo:
-            self._pass.differing.add(Scheme.FORMAT_1)
-            module, name = released.path_of(value, format_1=self._pass.scheme is Scheme.FORMAT_1)
+        elif isinstance(value, type) and is_own(value) and id(value) not in self.memo:
+            module, name = path_of(value)
             self.write(pickle.GLOBAL + f"{module}\n{name}\n".encode())  # as pickle writes a class with that path
             self.memoize(value)
         else:
@@ -152,43 +101,33 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Add an instance to the digest, given what its `__reduce__` has returned."""
         if isinstance(state, dict) and (unhashed := getattr(type(obj), "__zmesh_unhashed__", None)):
             state = {name: value for name, value in state.items() if name not in unhashed}
-        if isinstance(state, dict) and (added := getattr(type(obj), "__zmesh_added__", None)):
-            self._pass.differing.add(Scheme.SEEDED)
-            if self._pass.scheme not in _RECENT:
-                state = {name: value for name, value in state.items() if name not in added}
-        if self._pass.scheme is Scheme.FORMAT_1 and isinstance(state, dict):
-            state = released.format_1_state(type(obj), state)
         super().save_reduce(function, args, state, *rest, obj=obj)
 
     def _own_key(self, value: Any) -> Any:
         """Return what a value's `__zmesh_key__` gives, and record the files on which that depends."""
-        self._pass.differing.update((Scheme.FORMAT_2, Scheme.RELEASE_0_3))
-        cache, key = self._pass.cache, ("substitute", id(value))
-        if key not in cache:
-            cache[key] = value, value.__zmesh_key__(RELEASES.get(self._pass.scheme), cache)
-            self._pass.files.update((path, file_stamp(path)) for path in cache.pop("paths", ()))
-            if cache.pop("has_remote_files", False):
-                self._pass.files.update(ALWAYS_CHANGED)
-        return cache[key][1]
+        substitutes = self._pass.substitutes
+        if id(value) not in substitutes:
+            substitutes[id(value)] = value, value.__zmesh_key__()
+            if hasattr(type(value), "__zmesh_sources__"):
+                local_paths, has_remote_files = value.__zmesh_sources__()
+                self._pass.files.update((path, file_stamp(path)) for path in local_paths)
+                if has_remote_files:
+                    self._pass.files.update(ALWAYS_CHANGED)
+        return substitutes[id(value)][1]
 
     def _substitute(self, value: Any) -> Any:
         """Return what to hash in place of a value. For most values that is the value itself."""
-        scheme = self._pass.scheme
         if hasattr(type(value), "__zmesh_key__"):
             value = self._own_key(value)
         if isinstance(value, ObjectRef):
-            digests = split_digests(text := self._pass.of_ref(value))
-            self._pass.note_modified(latest_stamp([text]))
+            text = self._pass.of_ref(value)
             self._pass.files.update(files_of(text))
-            self._pass.differing.update(one for one, base in BASES.items() if digests[one] != digests[base])
-            return "ref", digests[scheme]
-        if scheme in (*_RECENT, Scheme.FORMAT_2) and is_global_generator(value):
-            self._pass.differing.add(Scheme.SEEDED)
+            return "ref", str(text)
+        if is_global_generator(value):
             return "global generator", type(value).__module__
-        if scheme in _RECENT and type(value) is object:
+        if type(value) is object:
             token, module, name = sentinels.key_of(value)
             if name or not self._visited:  # an argument without a name cannot be recognized in another run
-                self._pass.differing.update((Scheme.SEEDED, Scheme.FORMAT_2))
                 if not name:
                     sentinels.report_unnamed()
                 return "sentinel", module, name or token
@@ -199,12 +138,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             if wrapped is not None:  # it is not an actor handle
                 version = getattr(vars(value).get("_options"), "memo_version", None)
                 return "wrapper", wrapped, version
-        if isinstance(value, types.FunctionType) and released.is_own(value):
-            self._pass.differing.add(Scheme.FORMAT_1)
-            original = released.format_1_function(value) if scheme is Scheme.FORMAT_1 else None
-            if original is None:
-                return "zmesh", released.path_of(value, format_1=False)[1]  # its code changes between releases
-            value = original
+        if isinstance(value, types.FunctionType) and is_own(value):
+            return "zmesh", path_of(value)[1]  # its code changes between releases
         if isinstance(value, types.FunctionType) or (isinstance(value, type) and is_user_module(value.__module__)):
             if not self._visited:
                 return "root", self._of_root(value)
@@ -226,17 +161,14 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _of_root(self, thing: Any) -> str:
         """Return the digest of a function or class. For a module-level one it is cached until something changes."""
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
-        key = id(thing), self._pass.scheme
-        known = _roots.get(key)
+        known = _roots.get(id(thing))
         if held and known is not None:
-            _, known_globals, known_digest, differing, modified_s, files = known
+            _, known_globals, known_digest, files = known
             if not (known_globals.outdated() or have_changed(files)):
                 self._pass.files.update(files)
-                self._pass.differing |= differing
-                self._pass.note_modified(modified_s)
                 self._pass.classes += known_globals.classes
                 return known_digest
-        own = _Pass(self._pass.of_ref, self._pass.scheme)
+        own = _Pass(self._pass.of_ref)
         captured, inner = CapturedGlobals(), _Hasher(own, [thing])
         if held:
             _, refs = serialization.dumps_function(thing, captured=captured)
@@ -246,13 +178,11 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 serialization.dumps_function(thing, captured=captured)
         self._pass.classes += captured.classes
         found: str = inner.hash(inner._code_of(thing))
-        self._pass.differing |= own.differing
-        self._pass.note_modified(own.modified_s)
         self._pass.files.update(own.files)
         if held:
             while len(_roots) >= _ROOTS_MAX:
                 _roots.pop(next(iter(_roots)), None)
-            _roots[key] = thing, captured, found, own.differing, own.modified_s, own.files
+            _roots[id(thing)] = thing, captured, found, own.files
         return found
 
     def _code_of(self, thing: Any) -> Any:
@@ -263,7 +193,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         code = code_of(function.__code__, function.__doc__)
         given = function.__defaults__, function.__kwdefaults__, captured
         used = self._attributes(_used(function)) if is_user_module(function.__module__) else None
-        return "function", function.__module__, function.__qualname__, code, given, used
+        return "function", hashed_path(function.__module__), function.__qualname__, code, given, used
 
     def _of_class(self, cls: type[Any]) -> Any:
         # Python sets the other names with underscores, some of them when an instance is pickled.
@@ -295,7 +225,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Return the type of a value, or of those parts of its `__zmesh_key__` that cannot be hashed."""
         if not hasattr(type(value), "__zmesh_key__"):
             return type(value).__qualname__
-        return self._of_parts(value.__zmesh_key__(None, {}))
+        return self._of_parts(value.__zmesh_key__())
 
     def _of_parts(self, value: Any) -> str:
         if type(value) in (list, tuple):

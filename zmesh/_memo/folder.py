@@ -141,16 +141,8 @@ class Folder:
                 header = file.read(len(stored.HEADER))
         stored.check_header(header, self.describe(name))
 
-    def has(self, name: str, *, used_after_s: float = 0) -> bool:
-        """Return whether the file exists, and mark it as recently used.
-
-        Args:
-            used_after_s: A Unix timestamp. A file that has not been written or used since then counts as missing.
-        """
-        if used_after_s:
-            siblings = self.files(os.path.dirname(name))
-            if not any(file.name == name and file.used_s > used_after_s for file in siblings):
-                return False
+    def has(self, name: str) -> bool:
+        """Return whether the file exists, and mark it as recently used."""
         if self._remote is not None:
             return self._remote.has(name)
         path = os.path.join(self.path, name)

@@ -46,7 +46,6 @@ class CallSignature:
             raise ArgumentError(f"{name}.remote(): {mismatch}")
 
 
-Takes = CallSignature  # its name in pickles of earlier releases
 ANY = CallSignature()  # for functions without a known signature, e.g. of C extensions
 
 

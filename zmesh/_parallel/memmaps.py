@@ -8,7 +8,6 @@ a column of a DataFrame, is usually only read. It is therefore mapped where the 
 
 import contextlib
 import functools
-import importlib
 import mmap
 import os
 import socket
@@ -16,7 +15,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from time import monotonic
 from typing import Any
 
@@ -27,7 +26,6 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
 
-_RELEASED_PATH = "zmesh.util._memmaps"  # under which workers of all releases find this module
 _ADVICE = (
     "Writes to a copy would be lost. Return the results from the calls instead; if they only read the array, open it "
     "with mode='r' or pass numpy.array(memmap)"
@@ -141,17 +139,7 @@ def _reduce_view(array: Any) -> Any:
     is_alone = len(internal.node_cpus()) == 1 and not internal.node_info().relay and not internal.planned_pool_cpus()
     if mapping and (is_alone or internal.is_shared(os.fspath(path))):
         return _map_again, mapping
-    return _view_loader(), (array.copy("A"), str(path or "a temporary file"), mapping)
-
-
-@functools.cache
-def _view_loader() -> Callable[..., Any]:
-    # A local function is pickled by value, so workers of earlier releases can load it. They use the values.
-    def load(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
-        module = importlib.import_module(_RELEASED_PATH)
-        return module.map_or_copy(values, path, mapping) if hasattr(module, "map_or_copy") else values
-
-    return load
+    return map_or_copy, (array.copy("A"), str(path or "a temporary file"), mapping)
 
 
 def map_or_copy(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
@@ -220,7 +208,3 @@ def _map_again(path: str, identity: Any, offset: int, nbytes: int, cls: Any, lay
     if cls is numpy.memmap:
         vars(array).update(vars(mapping))
     return array
-
-
-_identity.__module__ = _map_again.__module__ = _RELEASED_PATH
-sys.modules[_RELEASED_PATH] = sys.modules[__name__]  # cloudpickle sends a function by value if its module is not there

@@ -47,7 +47,7 @@ from zmesh.data._engine.report import RunStats
 from zmesh.data._engine.schemas import concat_tables, unify_schemas
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
-from zmesh.data._identity import descriptions, recipes, released_plans
+from zmesh.data._identity import descriptions, recipes
 from zmesh.data._types import (
     AddColumnOptions,
     Batch,
@@ -147,14 +147,14 @@ class Dataset:
     def _get_recipe(self) -> recipes.Recipe:
         return self._recipe or recipes.of_plan(self._node)
 
-    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
-        """Return what the cache keys of a release hash in place of this dataset; see `zmesh._memo.keys`."""
-        cache["paths"] = descriptions.local_paths(self._get_recipe())
-        cache["has_remote_files"] = bool(descriptions.remote_files(self._get_recipe()))
-        released = released_plans.key_of(release, self._get_recipe(), self.name, lambda: self._node, cache)
-        if released is not None:
-            return released
+    def __zmesh_key__(self) -> Any:
+        """Return what cache keys hash in place of this dataset; see `zmesh._memo.keys`."""
         return "dataset", self.name, descriptions.describe_recipe(self._get_recipe())
+
+    def __zmesh_sources__(self) -> tuple[set[str], bool]:
+        """Return the paths of the local files that the key depends on, and whether it depends on remote ones."""
+        recipe = self._get_recipe()
+        return descriptions.local_paths(recipe), bool(descriptions.remote_files(recipe))
 
     def _run(
         self, rows_max: int | None = None, stop: threading.Event | None = None, *, retains_blocks: bool = False

@@ -102,11 +102,11 @@ class Expr:
             ],
         )
 
-    def __zmesh_key__(self, release: Text | None, cache: dict[Any, Any]) -> Any:
-        """Return what the cache keys of a release hash in place of this expression; see `zmesh._memo.keys`."""
+    def __zmesh_key__(self) -> Any:
+        """Return what cache keys hash in place of this expression; see `zmesh._memo.keys`."""
         from zmesh.data._identity import expression_keys
 
-        return expression_keys.key_of(_walk(self), release, cache)
+        return expression_keys.key_of(_walk(self))
 
     def compute(self, column: Callable[[str], Any], step: int | None = None) -> Any:
         """Evaluate the expression to an array or a scalar.
@@ -804,8 +804,3 @@ def _as_array(value: Any, rows: int) -> Any:
         return value
     value = value if isinstance(value, pa.Scalar) else arithmetic.operand(value)
     return pa.repeat(value, rows)
-
-
-# The names of these functions in pickles of earlier releases.
-_same, _called, _is_in, _rounded = _identity, _call_udf, arithmetic.is_in, temporal.round_time
-_floor_divide, _modulo = partial(arithmetic.calculate, "//"), partial(arithmetic.calculate, "%")

@@ -461,7 +461,7 @@ def read_parquet(
     dataset = _with_read_options(_parquet_node(source, may_narrow=not include_paths), options)
     if filter is not None:
         dataset = _where(dataset, filter, names and (*names, *(["path"] if include_paths else [])))
-    return recipes.with_listing(dataset, found, ordered, source.names)
+    return recipes.with_listing(dataset, found, ordered)
 
 
 def _where(dataset: Dataset, expression: Any, names: tuple[str, ...] | None) -> Dataset:
@@ -647,7 +647,7 @@ def read_csv(
     listing = _pop_listing(paths, ("", ".csv", ".tsv", ".txt"), remaining, sift=sift, is_text=True)
     inference = csv_inference.CsvInference(csv_options, *listing)
     dataset = _with_read_options(_inferred_node("read_csv", inference), remaining)
-    return recipes.with_listing(dataset, *listing[:2], inference)
+    return recipes.with_listing(dataset, *listing[:2])
 
 
 @_accepts_parallelism
@@ -676,7 +676,7 @@ def read_json(
     listing = _pop_listing(paths, extensions, remaining, is_text=True)
     inference = JsonInference(json_options, *listing)
     dataset = _with_read_options(_inferred_node("read_json", inference), remaining)
-    return recipes.with_listing(dataset, *listing[:2], inference)
+    return recipes.with_listing(dataset, *listing[:2])
 
 
 def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:

@@ -73,7 +73,6 @@ class AlgorithmConfig(Mapping[str, Any]):
     name: ClassVar[str]
     algo_class: ClassVar[type[AlgorithmTrainable]]
     known: ClassVar[dict[str, Option]]
-    __zmesh_added__ = ("_is_batch_total",)  # see _memo/keys.py
     _is_batch_total = True  # False if the batch size was given as `train_batch_size_per_learner`
 
     def __init__(self) -> None:

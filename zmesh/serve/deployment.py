@@ -34,7 +34,6 @@ class Deployment:
     Create one with `@serve.deployment`, and call `bind` to supply the constructor's arguments.
     """
 
-    __zmesh_added__ = ("_version",)  # left out of memo keys while it is unset; see _memo/keys.py
     _version: str | None = None  # kept out of DeploymentOptions, because controllers of earlier releases unpickle that
 
     def __init__(self, target: Callable[..., Any], options: DeploymentOptions) -> None:

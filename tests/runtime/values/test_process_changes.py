@@ -117,19 +117,6 @@ def test_shutdown_restores_the_hooks_and_the_next_session_installs_them_again():
     subprocess.run([sys.executable, "-c", SESSIONS], check=True, timeout=HANGS_S)
 
 
-def test_a_memmap_after_a_lambda_names_only_the_released_module(tmp_path):
-    code = """
-import sys, numpy
-from zmesh._parallel import memmaps
-from zmesh._runtime.values import by_value
-view = memmaps.FileView(numpy.memmap(sys.argv[1], mode="w+", shape=1))
-sys.stdout.buffer.write(by_value.dumps((lambda: 0, memmaps.ByReference(view))))
-"""
-    pickled = subprocess.check_output([sys.executable, "-c", code, tmp_path / "map"])
-    assert b"zmesh.util._memmaps" in pickled
-    assert b"zmesh._parallel" not in pickled
-
-
 def test_a_module_whose_name_begins_with_zmesh_may_be_the_users(tmp_path):
     from zmesh._runtime.values.change_detection import _file_of
 

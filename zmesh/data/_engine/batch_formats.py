@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from zmesh import stored
 from zmesh._api import internal
 from zmesh._base.extras import require
 from zmesh._base.sparse_dicts import Padded
@@ -186,7 +187,14 @@ def _ragged(chunks: pa.ChunkedArray) -> Iterator[Any]:
 def _objects(chunks: pa.ChunkedArray) -> Iterator[Any]:
     for chunk in chunks.chunks:
         for cell in chunk.storage:
-            yield internal.cloud_loads(cell.as_buffer()) if cell.is_valid else None
+            yield _load_object(cell.as_buffer()) if cell.is_valid else None
+
+
+def _load_object(pickled: pa.Buffer) -> Any:
+    try:
+        return internal.cloud_loads(pickled)
+    except (AttributeError, ModuleNotFoundError):  # the cell of a stored table may name code of zmesh that has moved
+        return stored.loads(memoryview(pickled))
 
 
 def _dicts(chunks: pa.ChunkedArray) -> Iterator[Any]:

@@ -8,7 +8,6 @@ import hashlib
 import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -42,15 +41,6 @@ def describe_recipe(recipe: Recipe) -> list[Any]:
             positional = [*args]
         described.append([name, inputs, positional, [[key, _ordered(kwargs[key])] for key in sorted(kwargs)]])
     return described
-
-
-def last_modified(recipe: Recipe) -> float:
-    """Return when a file of a recipe was last modified, as a Unix timestamp. 0 if that is known for none of them."""
-    times = [_settled_at(current_infos(remote_files(recipe)))]
-    for path in local_paths(recipe):
-        with suppress(OSError):
-            times.append(os.stat(path).st_mtime)
-    return max(times)
 
 
 def local_paths(recipe: Recipe) -> set[str]:

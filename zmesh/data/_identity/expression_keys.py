@@ -1,4 +1,4 @@
-"""Turns expressions into what cache keys hash: plain values, or the objects of an earlier release.
+"""Turns expressions into the plain values that cache keys hash.
 
 Stored results are found only as long as these stay the same, which `tests/memo/test_datasets.py` checks.
 """
@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 from zmesh.data._engine.lazy_modules import pc
-from zmesh.data._identity.released_code import RELEASES
-from zmesh.data._identity.released_expressions import rebuild_expression
 
 
 class Node(Protocol):
@@ -21,12 +19,9 @@ class Node(Protocol):
     name: str | None
 
 
-def key_of(walk: Iterable[Node], release: str | None, cache: dict[Any, Any]) -> Any:
+def key_of(walk: Iterable[Node]) -> Any:
     """Return the `__zmesh_key__` of an expression, given each distinct subexpression after its parts."""
-    nodes = list(walk)
-    if release in RELEASES:
-        return rebuild_expression(release, nodes, cache)
-    return nodes[-1] if release else ("expression", _describe(nodes))
+    return "expression", _describe(list(walk))
 
 
 def _describe(nodes: Sequence[Node]) -> list[Any]:

@@ -1,7 +1,7 @@
 """Records how a dataset was built: its sources, and each public method with its arguments.
 
-A recipe lists the calls in postfix order, so it stays flat however deeply they are nested. It consists of built-in
-containers, because workers of earlier releases must be able to unpickle a dataset.
+A recipe lists the calls in postfix order, so it stays flat however deeply they are nested. Stored datasets
+contain their recipes, so the layout of a call is fixed.
 """
 
 import copy
@@ -28,7 +28,7 @@ TABLES = "tables"  # takes the Arrow tables of a `from_*` function
 BLOCKS = "blocks"  # takes the blocks of a materialized dataset
 DELTA, ICEBERG = "delta", "iceberg"  # take what identifies a snapshot of a table
 TORCH = "from_torch"  # takes a dataset of PyTorch, and its length at the time of the call if the plan depends on it
-PLAN = "plan"  # takes the plan of a dataset that has no recipe, such as one from another release
+PLAN = "plan"  # takes the plan of a dataset that has no recipe, such as one that 0.3.0 has stored
 
 _INPUTS = ("self", "ds", "other")  # the parameters that hold datasets
 _FUNCTION_ARGUMENTS = ("fn_args", "fn_kwargs", "fn_constructor_args", "fn_constructor_kwargs")
@@ -115,20 +115,15 @@ def _copy_containers(value: Any) -> Any:
         return {key: _copy_containers(item) for key, item in value.items()}
     if type(value) is list:
         return [*map(_copy_containers, value)]
-    if type(value) is tuple:  # the keys of earlier releases depend on its identity
+    if type(value) is tuple:  # a key depends on which tuples are the same object
         items = tuple(map(_copy_containers, value))
         return value if all(map(operator.is_, items, value)) else items
     return value.copy() if type(value) in (set, bytearray) else value
 
 
-def with_listing(dataset: Result, found: Sequence[File], ordered: Sequence[File], findings: Any = None) -> Result:
-    """Note the files of a dataset for the `recorded` reader that returns it.
-
-    Args:
-        findings: Where the source keeps what it learns from the files, which earlier releases hashed too: a list of
-            column names, or a `SchemaInference`.
-    """
-    vars(dataset)["_listing"] = found, ordered, findings
+def with_listing(dataset: Result, found: Sequence[File], ordered: Sequence[File]) -> Result:
+    """Note the files of a dataset for the `recorded` reader that returns it."""
+    vars(dataset)["_listing"] = found, ordered
     return dataset
 
 

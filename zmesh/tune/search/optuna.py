@@ -52,8 +52,6 @@ class OptunaSearch(Searcher):
 
     _evaluated: Sequence[tuple[dict[str, Any], float]] = ()  # points that were added before the study was created
 
-    __zmesh_added__ = ("_unfinished", "_shadowed")  # see _memo/keys.py
-
     def __init__(
         self,
         space: "dict[str, Any] | Callable[[optuna.Trial], dict[str, Any] | None] | None" = None,

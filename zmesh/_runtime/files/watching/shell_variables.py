@@ -27,8 +27,6 @@ _reports: list[Callable[[str], None]] = []  # at most one
 class _WatchedEnviron(_Environ):  # type: ignore[misc]
     """The class of `os.environ` while a variable differs."""
 
-    __module__ = "zmesh._runtime.worker.shell_variables"  # where release 0.4 finds it, if a task returns `os.environ`
-
     def __getitem__(self, name: str) -> Any:
         # `dict(os.environ)` looks up each key that it has listed, which says nothing about its use.
         if name in _differing and name is not _listed.get(name):
