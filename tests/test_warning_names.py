@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parent.parent
 RECORD = Path(__file__).with_name("warning_names.txt")  # remove a name only together with its warning; never rename one
 ROUTE = ROOT / "zmesh/_base/log.py"
 # Names that come from another process. File readers return theirs with their results.
-FORWARDED = ("effect.name", "message.name", "name if name.startswith('data.') else 'data.reader'")
+FORWARDED = ("effect.name", "message.name", "reader_warning")
 
 
 def examine(source):

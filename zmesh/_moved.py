@@ -72,6 +72,7 @@ RENAMED = {
     "zmesh.data.expressions:_is_in": "zmesh.data._engine.arithmetic:is_in",
     "zmesh.data.expressions:_rounded": "zmesh.data._engine.temporal:round_time",
     "zmesh.data.expressions:_same": "zmesh.data.expressions:_identity",
+    "zmesh.data.sources:_run_query": "zmesh.data._engine.formats.sql:read_query",
 }
 # {"module:old name": ("module:current name", its first argument)}, for functions that have been merged into one.
 MERGED = {

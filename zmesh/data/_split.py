@@ -54,13 +54,13 @@ class Epoch:
         self._equal = equal
         self._hosts = hosts
         self._unassigned: list[Block] = []  # rows held back until they can be divided equally
-        self._placed = settings.placed if count_live_hosts() > 1 else None
+        self._has_other_hosts = count_live_hosts() > 1
         self._unusable_hosts: set[str] = set()
 
     def advance(self) -> bool:
         """Distribute the next block, and return whether there was one."""
         block = next(self._source, None)
-        if block is not None and (self._hosts or (self._equal and self._placed is not None)):
+        if block is not None and (self._hosts or (self._equal and self._has_other_hosts)):
             api.wait([block.ref], fetch_local=False)  # this asks the owner of a materialized block where it is
         if self._equal and self._hosts:
             parts = self._equal_parts_by_host(block)
@@ -74,8 +74,8 @@ class Epoch:
             *parts, self._unassigned = split_blocks(
                 self._unassigned, [rows_per_reader] * len(self.queues) + [remainder]
             )
-            if self._placed is not None:
-                parts = locality.cut_at_source(block, parts, self._placed, self._unusable_hosts)
+            if self._has_other_hosts:
+                parts = locality.cut_at_source(block, parts, self._unusable_hosts)
         else:
             chosen = locality.next_reader(block, self._rows_assigned, self._hosts)
             self._rows_assigned[chosen] += block.rows

@@ -89,7 +89,6 @@ HEADER_NAMES = ("header", "has_header")  # of pandas and polars
 RAY_OPTIONS = ("arrow_open_stream_args", "meta_provider", "schema", "tensor_column_schema")  # None is their default
 
 _PARQUET_EXTENSIONS = ("parquet",)
-_INDEX = b"zmesh.index"
 
 
 class _HuggingFaceDataset(Protocol):
@@ -327,8 +326,6 @@ def _from_refs(refs: list[Any], caller: str | None) -> MaterializedDataset:
     converted_blocks = []
     for original, block, metadata in conversions:
         rows, size, schema = api.get(metadata)
-        if _INDEX in (schema.metadata or {}):  # a worker of release 0.4.0 has added it
-            schema = schema.remove_metadata()
         converted_blocks.append(Block(original if caller is None else block, rows, size, schema))
     return MaterializedDataset(Materialized(tuple(converted_blocks)))
 
@@ -680,7 +677,7 @@ def read_json(
 
 
 def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
-    """Pass `encoding=None` if the caller gave none, so that an explicit "utf-8" differs from the released default."""
+    """Pass `encoding=None` if the caller gave none, so that only an explicit "utf-8" turns detection off."""
 
     @functools.wraps(function)
     def call(*args: Any, **options: Any) -> Dataset:
@@ -817,6 +814,3 @@ def read_sql(
         raise TypeError(f"connection_factory must be a function that returns a connection; got {kind}")
     piece = Piece(partial(read_query, sql, sql_params, connection_factory), (), None, 0, sql, is_single_task=True)
     return _with_read_options(Read("read_sql", lambda *_: [piece], is_uneven=True), options)
-
-
-_run_query = read_query  # its name in tasks of release 0.2.0

@@ -22,7 +22,6 @@ from zmesh._api import functions as api
 from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import allocators, blocks, kernels
 from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
-from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.execution.read_ahead import barriers, fenced
 from zmesh.data._engine.execution.rehearsal import Rehearsal
@@ -224,7 +223,7 @@ def run_chain(
             for table in _apply_steps(source, steps, task, rows_max):
                 if last is not None:
                     outputs.append(_store_replicated(last))
-                last = blocks.compact(with_structs(table) if task.is_earlier_release else table)
+                last = blocks.compact(table)
         except Exception as error:
             for name in missing_columns.unseen(diagnostics.columns):
                 with suppress(AttributeError):  # it may be a frozen dataclass

@@ -13,7 +13,6 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_batch
 from zmesh.data._engine.conversion import categories
 from zmesh.data._engine.conversion.block_builder import align, build_column, from_series
-from zmesh.data._engine.execution import earlier_tasks
 from zmesh.data._engine.grouping import aggregate_block
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Block
@@ -185,6 +184,3 @@ def partial_aggregates(
 ) -> Table:
     """Return the partial aggregates of each group in a block."""
     return aggregate_block(table, keys, aggregates)
-
-
-sort = earlier_tasks.sort_block  # drivers of release 0.2.0 refer to it by this name

@@ -3,8 +3,7 @@
 Each function takes the blocks of its inputs and yields pieces. A large input is first partitioned, in one task for each
 block; a piece then consists of all parts with the same partition number. A small input is not partitioned.
 
-Plans and tasks pickle the functions of this module by name, including the private ones that are passed to `partial`
-or `remote`. Drivers of earlier releases do the same, so those names must not change.
+Stored datasets name the functions that their plans hold, so renaming one needs a row in `zmesh._moved`.
 
 Source: shuffles as a library over futures, Luan et al., Exoshuffle, SIGCOMM 2023.
 """
@@ -27,7 +26,7 @@ from zmesh.data._engine import allocators, arrow_numpy, blocks, joins, kernels
 from zmesh.data._engine.aliases import Seed, Table
 from zmesh.data._engine.columns import distinct_rows
 from zmesh.data._engine.computation.group_runs import GroupRun, group_runs
-from zmesh.data._engine.execution import earlier_tasks, missing_columns
+from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_groups, partial_keys, sort_by_key
 from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
@@ -148,7 +147,7 @@ def _partition(
             remaining_bytes -= _total_bytes(batch_blocks)
             spans = [block.span for block in batch_blocks]
             *part_refs, sizes = internal.submit_unchanged(
-                settings.placed(task), [number for number, _ in batch], spans, *[block.ref for block in batch_blocks]
+                task, [number for number, _ in batch], spans, *[block.ref for block in batch_blocks]
             )
             running[sizes] = part_refs, batch_blocks[0].schema, lineage_refs_of(batch_blocks)
             del batch, batch_blocks
@@ -195,12 +194,12 @@ def sort(order: Order, boundaries: Sequence[Any] | None, source: Blocks, setting
         decorator = remote(name="sort: sample", **settings.options_for({}))
         sample_task = decorator(_sample_block)
         refs = [
-            settings.placed(sample_task).remote(
+            sample_task.remote(
                 order, first, -(-SAMPLES * len(inputs) * block.bytes // total) or 1, block.span, block.ref
             )
             for first, block in zip(first_rows, inputs, strict=False)
         ]
-        sampled = api.get(settings.placed(decorator(_find_boundaries)).remote(order, api.get(refs), parts))
+        sampled = api.get(decorator(_find_boundaries).remote(order, api.get(refs), parts))
 
     def cut(table: Table, number: int) -> list[Table]:
         return order.partition(sampled, user_boundaries, table, first_rows[number])
@@ -609,9 +608,3 @@ def _zip_tables(lengths: tuple[int, ...], *tables: Table) -> Iterator[Table]:
     sides = [concat_tables([next(remaining) for _ in range(length)]) for length in lengths]
     names = blocks.deduplicate_names([name for side in sides for name in side.column_names])
     yield pa.table([column for side in sides for column in side.columns], names=names)
-
-
-# Drivers of release 0.2.0 refer to these functions by the following names.
-_sample_keys, _partition_by_range = earlier_tasks.sample_keys, earlier_tasks.partition_by_range
-_merge_sorted, split_groups = earlier_tasks.merge_sorted, earlier_tasks.split_groups
-finish_aggregates = earlier_tasks.finish_aggregates

@@ -164,7 +164,6 @@ def partition_by_hash(table: Table, keys: Sequence[Column], parts: int) -> list[
     """Return `parts` tables by the hash of `keys`. Apart from numbers, these must have the same types in all blocks."""
     if not len(table):
         return [table] * parts
-    keys = [key.cast(pa.timestamp("ms")) if key.type == pa.date64() else key for key in keys]  # as release 0.2.0 does
     frame = as_frame(pa.table({str(number): categories.decode(key) for number, key in enumerate(keys)}))
     numeric = [pl.col(name).cast(pl.Float64) + 0.0 for name, kind in frame.schema.items() if kind.is_numeric()]
     indices = (frame.with_columns(numeric).hash_rows(seed=0) % parts).to_numpy()

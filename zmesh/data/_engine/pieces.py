@@ -66,7 +66,7 @@ class Block:
 
     def __reduce__(self) -> tuple[Any, ...]:
         values = tuple([getattr(self, name) for name in self.__slots__])  # three times as fast as the default
-        return Block, values if self.is_narrow else values[:-1]  # a driver of release 0.2.0 lacks that field
+        return Block, values if self.is_narrow else values[:-1]  # cache keys that hash a plan lack that default
 
     def view(self, start: int, rows: int) -> "Block":
         """Return `rows` rows from row `start` on, without a copy."""
@@ -224,7 +224,7 @@ def load_pieces(parts: list[PackedPiece], tables: Iterable[Table]) -> Iterator[A
     """Yield the tables of pieces in a worker. `tables` are the values of the refs."""
     remaining = iter(tables)
     for load, spans in parts:
-        yield from load(*[Span(*span).read(next(remaining)) for span in spans])  # release 0.2.0 sends pairs
+        yield from load(*[span.read(next(remaining)) for span in spans])
 
 
 def split_blocks(blocks: Iterable[Block], sizes: Iterable[int]) -> Iterator[list[Block]]:

@@ -26,18 +26,15 @@ class SourceWarnings:
     """Limits the warnings about one source, each of whose files may have the same problem."""
 
     def __init__(self) -> None:
-        self._logged: dict[str, set[str]] = {}  # {topic: messages}
+        self._logged: dict[str, set[str]] = {}  # {name: messages}
 
-    def log(self, name: str, message: str) -> None:
-        """Give a warning, unless WARNINGS_MAX others with its name have been given."""
-        if name == "release change":  # from a worker of release 0.4.0
-            return
-        logged = self._logged.setdefault(name, set())
+    def log(self, reader_warning: str, message: str) -> None:
+        """Give the warning with this name, unless WARNINGS_MAX others with that name have been given."""
+        logged = self._logged.setdefault(reader_warning, set())
         if message not in logged and len(logged) < WARNINGS_MAX:
             logged.add(message)
             ending = " (further warnings like this are omitted)" * (len(logged) == WARNINGS_MAX)
-            # A worker of an earlier release sends a topic instead of a name.
-            warn(name if name.startswith("data.") else "data.reader", message + ending, key=message)
+            warn(reader_warning, message + ending, key=message)
 
     @contextmanager
     def collecting(self) -> Iterator[None]:

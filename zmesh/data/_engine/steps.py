@@ -264,7 +264,7 @@ class BatchStep(UdfStep):
         return is_plain and self.size == blocks.PER_TABLE
 
     def _run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
-        """The tables of `map_groups` are runs of groups, unless an earlier release has planned them."""
+        """The tables of `map_groups` are runs of groups."""
         if self.size != blocks.PER_TABLE:
             return super()._run(tables, task)
         record_fallback(self.name, "it calls a Python function")
@@ -296,7 +296,7 @@ class BatchStep(UdfStep):
             if is_regular and run.count and run.converts_at_once:
                 done, is_regular = yield from self._apply_to_run(run, outcomes, task)
             for outcome, group in zip(outcomes, run.tables(done), strict=True):
-                source = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+                source = BatchInput(group, "numpy", writable=self.writable)
                 original = dict(source.batch)  # the function may add and remove columns
                 try:
                     if outcome is None:
@@ -315,7 +315,7 @@ class BatchStep(UdfStep):
         self, run: GroupRun, outcomes: Iterator[Outcome | None], task: TaskContext
     ) -> Generator[Table, None, tuple[int, bool]]:
         """Yield results until one cannot be concatenated. Return (the number of calls, whether all could be)."""
-        source = BatchInput(run.table, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+        source = BatchInput(run.table, "numpy", writable=self.writable)
         arrays, buffered, buffered_layout, rows = source.batch.items(), list[Any](), None, 0
         try:
             for count, (start, end) in enumerate(itertools.pairwise(run.places), 1):
@@ -335,7 +335,7 @@ class BatchStep(UdfStep):
                     return count, False
                 if layout is None:
                     group = run.table.slice(start, end - start)
-                    single = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+                    single = BatchInput(group, "numpy", writable=self.writable)
                     single.add_aliases(batch)
                     yield from self._tables(single, result)
                     return count, False
@@ -360,7 +360,7 @@ class BatchStep(UdfStep):
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
-                    inputs.append(self._input(table, task))
+                    inputs.append(self._input(table))
                     yield inputs[-1].batch
 
         row = task.start
@@ -371,13 +371,12 @@ class BatchStep(UdfStep):
                 self.fail(error, task, row)
             row += len(inputs.popleft().table)
 
-    def _input(self, table: Table, task: TaskContext) -> BatchInput:
+    def _input(self, table: Table) -> BatchInput:
         owner = type(getattr(self.function, "__self__", None))
         return BatchInput(
             table,
             self.batch_format,
             writable=self.writable,
-            keeps_zones=not task.is_earlier_release,
             packs_tensors=vars(owner).get("_takes_packed_tensors", False),  # a user's subclass does not inherit it
         )
 
@@ -389,7 +388,7 @@ class BatchStep(UdfStep):
                 yield BARRIER
                 continue
             for outcome, (start, end) in zip(outcomes, itertools.pairwise(run.places), strict=True):
-                source = self._input(run.table.slice(start, end - start), task) if outcome is None else None
+                source = self._input(run.table.slice(start, end - start)) if outcome is None else None
                 try:
                     if source is not None:
                         yield from self._tables(source, self.function(source.batch, *self.args, **self.kwargs))
@@ -402,7 +401,7 @@ class BatchStep(UdfStep):
     def outcomes(self, run: GroupRun, task: TaskContext) -> Iterator[Outcome]:
         """Yield the tables of each call. The details are the result's layout, and the result if it has one."""
         for table in run.tables():
-            source, outcome = self._input(table, task), Outcome([], (None, None))
+            source, outcome = self._input(table), Outcome([], (None, None))
             original = dict(source.batch) if self._converts_runs else None
             try:
                 result = self.function(source.batch, *self.args, **self.kwargs)

@@ -35,8 +35,6 @@ class TaskContext:
         max_bytes: Output larger than this is split into blocks of `block_bytes`.
         share: For a step that needs whole blocks, the number of earlier calls in this task because the output was
             split.
-        is_earlier_release: The driver has release 0.2.0, which does not send this field. Its other tasks may run on
-            workers of that release, so the output must have the types that those workers produce.
         calls_max: The limit on concurrent calls of a function by the task and its helpers, or 0 for none.
         recorded: The calls that earlier tasks have made for these rows, by step; see `RecordedCalls.load`. A ref in
             place of their ID would make lineage reconstruction depend on them.
@@ -54,7 +52,6 @@ class TaskContext:
     block_bytes: int = 1
     max_bytes: int = 1
     share: int = 0
-    is_earlier_release: bool = True
     calls_max: int = 0
     recorded: dict[int, tuple[bytes, int, bool]] | None = None
 

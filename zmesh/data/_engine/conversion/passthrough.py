@@ -105,11 +105,10 @@ class BatchInput:
         batch_format: str | None,
         *,
         writable: bool,
-        keeps_zones: bool = True,
         packs_tensors: bool = False,
     ) -> None:
         self.table, self.batch = table, to_batch(table, batch_format, writable=writable, packs_tensors=packs_tensors)
-        self._format, self._keeps_zones = batch_format, keeps_zones
+        self._format = batch_format
         inputs = {} if isinstance(self.batch, pa.Table) else {name: self.batch[name] for name in self.batch}
         if isinstance(self.batch, dict):  # numbers without nulls survive the conversion
             inputs = {
@@ -157,7 +156,7 @@ class BatchInput:
         cells = self._tensors.get(name, ())
         if len(cells) == len(values) > 0 and all(map(operator.is_, values.tolist(), cells)):
             return self.table[name]
-        zone = getattr(self.table[name].type, "tz", None) if self._keeps_zones else None
+        zone = getattr(self.table[name].type, "tz", None)
         if zone and self._arrays and str(values.dtype) in _TIMESTAMP_DTYPES:  # the function has received them in UTC
             times = pa.array(values)
             return times.cast(pa.timestamp(times.type.unit, zone))

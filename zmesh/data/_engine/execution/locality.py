@@ -30,7 +30,7 @@ def host_of_block(block: Block) -> str:
 def hosts_of_hints(hints: Sequence[object] | None, count: int) -> list[str]:
     """Return a node ID or "" for each reader, or an empty list if the hints do not distinguish any hosts.
 
-    Only node IDs and actor handles are used. Other hints are not an error, because earlier releases accepted anything.
+    Only node IDs and actor handles are used. Other hints are ignored.
     """
     if not isinstance(hints, Sequence) or len(hints) != count:
         return []
@@ -67,9 +67,7 @@ def next_reader(block: Block, rows: Sequence[int], hosts: Sequence[str], host_of
     return rows.index(fewest) if reader is None or rows[reader] - fewest >= BLOCKS_AHEAD_MAX * block.rows else reader
 
 
-def cut_at_source(
-    block: Block, parts: list[list[Block]], placed: Callable[[Any], Any], unusable_hosts: set[str]
-) -> list[list[Block]]:
+def cut_at_source(block: Block, parts: list[list[Block]], unusable_hosts: set[str]) -> list[list[Block]]:
     """Store each reader's view of a block as a separate object, so that no host has to fetch the whole block.
 
     The task is bound to the block's host, because the scheduler would also give it to an idle host that it hopes to
@@ -82,7 +80,7 @@ def cut_at_source(
         return parts
     spans = [Span(view.start, view.rows) for view in views]
     task, host, results = _cut.options(num_returns=1 + len(views)), host_of_block(block), None
-    if host in internal.node_cpus() and host not in unusable_hosts and placed(task) is task:
+    if host in internal.node_cpus() and host not in unusable_hosts:
         bound = task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(host, soft=True))
         results = bound.remote(block.ref, spans)
         try:
@@ -91,7 +89,7 @@ def cut_at_source(
             api.cancel(results[0])
             unusable_hosts.add(host)
             results = None
-    refs = iter((results or placed(task).remote(block.ref, spans))[1:])
+    refs = iter((results or task.remote(block.ref, spans))[1:])
     lineage_refs = (*block.lineage_refs, block.ref) if block.is_replicated else block.lineage_refs
     return [
         [

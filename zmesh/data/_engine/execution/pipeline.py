@@ -203,7 +203,6 @@ class Pipeline:
                 items[0].origin,
                 not refs,
                 first=assignment.first,
-                is_earlier_release=False,
                 calls_max=scheduler.stages[assignment.stage].calls_per_task,
                 recorded={index: (ref.binary(), count, state) for index, (ref, count, state) in recorded.items()},
                 is_single_task=items[0].is_single_task,

@@ -1,21 +1,17 @@
 """The limits and shared state of one execution, derived from the `DataContext` and the resources of the mesh."""
 
 import functools
-import itertools
 import math
 import os
 import sys
 import threading
 import time
-from collections.abc import Mapping
 from concurrent.futures import CancelledError
 from typing import Any
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
-from zmesh._version import __version__
-from zmesh._wire.versions import is_this_release
 from zmesh.data._engine.allocators import LIBRARIES_VARIABLE, polars_variables
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.pieces import (
@@ -23,17 +19,13 @@ from zmesh.data._engine.pieces import (
 )
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
 from zmesh.data.context import DataContext
-from zmesh.exceptions import ConfigError
 from zmesh.runtime_context import get_runtime_context
-from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 POLARS_THREADS = "POLARS_MAX_THREADS"
 TASKS_IN_FLIGHT = 2  # per CPU or actor: one task runs while the next one fetches its input
 POOL_CPUS_MIN = 8  # a small pool counts as this many CPUs, since a short queue would take long to show its size
 PART_BYTES = 64 << 20  # the maximum partition size; polars needs several times as much to sort or join it
 STORE_SHARE = 0.25  # the fraction of the mesh's object stores that one execution may use
-
-_placement_counter = itertools.count()  # for round-robin placement on the hosts of this release
 
 
 class RunSettings:
@@ -62,7 +54,6 @@ class RunSettings:
         self, report: RunStats | None = None, *, readers: int = 0, stop: threading.Event | None = None
     ) -> None:
         self._stop = stop
-        self._placed: dict[tuple[Any, str], Any] = {}  # by function and node, because each new one is pickled again
         self.readers, self.is_followed = readers, readers > 0 or stop is not None
         context = DataContext.get_current()
         resources = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
@@ -98,7 +89,6 @@ class RunSettings:
         inherited = get_runtime_context().runtime_env.get("env_vars", {})
         is_local = internal.node_info().is_in_process  # tasks run in this process
         self._limits_polars = not (is_local or POLARS_THREADS in os.environ or POLARS_THREADS in inherited)
-        self._may_mix_releases = not (is_local or internal.node_info().is_private)
         self.task_cpus = 1.0
         self.modules: tuple[str, ...] = ()
 
@@ -155,35 +145,6 @@ class RunSettings:
             environment = options.get("runtime_env") or {}
             options["runtime_env"] = {**environment, "env_vars": {**variables, **(environment.get("env_vars") or {})}}
         return options
-
-    def placed(self, function: Any, options: Mapping[str, Any] | None = None) -> Any:
-        """Return a remote function or class, bound to a host of this release if the mesh has others too.
-
-        Tasks refer to the code of the engine by name, and another release has other code.
-
-        Raises:
-            ConfigError: No host of this release has the resources in `options`.
-        """
-        members = _members(get_runtime_context().get_job_id(), int(time.monotonic())) if self._may_mix_releases else []
-        options = options or {}
-        is_placed = options.get("label_selector") or not isinstance(options.get("scheduling_strategy"), str | None)
-        if is_placed or all(is_this_release(member["version"]) for member in members):
-            return function
-        needs = {"CPU": options.get("num_cpus", 1), "GPU": options.get("num_gpus", 0), **options.get("resources", {})}
-        nodes = [
-            member["node"]
-            for member in members
-            if is_this_release(member["version"]) and all(member["total"].get(name, 0) >= needs[name] for name in needs)
-        ]
-        if not nodes:
-            raise ConfigError(
-                f"this dataset needs a host with zmesh {__version__} and the resources {needs}; upgrade one"
-            )
-        node = nodes[next(_placement_counter) % len(nodes)]
-        if (function, node) not in self._placed:
-            strategy = NodeAffinitySchedulingStrategy(node, soft=True)
-            self._placed[function, node] = function.options(scheduling_strategy=strategy)
-        return self._placed[function, node]
 
     def max_bytes(self, input_bytes: int) -> int:
         """Return the maximum size of an output block, given the input size. Output that has not grown is not split."""

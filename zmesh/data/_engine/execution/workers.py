@@ -80,7 +80,7 @@ class ChainFunction:
         if not self.has_run:
             self.has_run = True
             allocators.reset()
-        if (retries := getattr(self, "helper_retries", None)) is None:  # a driver of an earlier release sends none
+        if self.helper_retries is None:
             return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
         if self.memories is None:
             self.memories = memories_of(self.steps)
@@ -89,7 +89,7 @@ class ChainFunction:
         if internal.is_second_run():  # its variables are still watched, for the next task
             task = replace(task, calls_max=1, recorded=None)
         try:
-            with sharing_calls(self.steps, task, partial(internal.HelperTasks, retries), self.memories):
+            with sharing_calls(self.steps, task, partial(internal.HelperTasks, self.helper_retries), self.memories):
                 return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
         except OutOfTurnError:
             internal.request_second_run()
@@ -107,8 +107,8 @@ class TaskPool:
         may_share = chain.resources.limit != 1 and rows_max is None and settings.may_use_idle_workers
         # Sharing may repeat a failed call, and a helper has no timeout.
         retries = options.get("max_retries", TASK_RETRIES) or None if may_share and "timeout" not in options else None
-        function = decorator(ChainFunction(chain.steps, rows_max, settings.modules + libraries, helper_retries=retries))
-        self._function = partial(settings.placed, function, options)
+        function = ChainFunction(chain.steps, rows_max, settings.modules + libraries, helper_retries=retries)
+        self._function = decorator(function)
         self._resources, self._settings = chain.resources, settings
         self.calls_max = (retries and chain.resources.limit) or 0
 
@@ -120,7 +120,7 @@ class TaskPool:
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Submit a task, and return the refs of its block and its `TaskResult`."""
-        return internal.submit_unchanged(self._function(), parts, task, *refs)
+        return internal.submit_unchanged(self._function, parts, task, *refs)
 
     def done(self, ref: Any, result: TaskResult) -> None:
         """Record that a task has finished."""
@@ -161,7 +161,7 @@ class ActorPool:
         actor_class: Any = remote(subclass).options(**options)
         internal.check_module_variables(chain.steps)
         arguments = chain.steps, rows_max, count_live_hosts() > 1
-        self._create_actor: Callable[[], Any] = lambda: settings.placed(actor_class, options).remote(*arguments)
+        self._create_actor: Callable[[], Any] = partial(actor_class.remote, *arguments)
         self._starting: dict[Any, Any] = {}  # {readiness ref: actor}
         self._calls_in_flight: dict[Any, int] = {}  # {actor: number of calls}, least recently called first
         self._calls: dict[Any, Any] = {}  # {ref of a TaskResult: the actor that computes it}

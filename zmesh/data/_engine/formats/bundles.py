@@ -38,7 +38,7 @@ class Format(NamedTuple):
     has_header: bool
 
 
-SEPARATE = Format(lambda lines: None, lambda file: None, has_header=False)  # for the tasks of release 0.2.0
+SEPARATE = Format(lambda lines: None, lambda file: None, has_header=False)  # bundles no files
 
 
 @dataclass(frozen=True)

@@ -199,9 +199,6 @@ def read_spans(read: Callable[..., Iterable[Any]], group: Sequence[tuple[File, S
         yield from read_files(partial(read, span=span), (file,), None if span.start else 0)
 
 
-_read_spans = read_spans  # its name in tasks of release 0.2.0
-
-
 # Readers
 
 

@@ -132,14 +132,13 @@ def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
 
 
 def _scan_all(
-    scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]], form: bundles.Format | None = None
+    scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]], form: bundles.Format
 ) -> Iterator[Any]:
     with collect_diagnostics() as diagnostics:
-        results = list(bundles.scan(form or bundles.SEPARATE, scan, group))
+        results = list(bundles.scan(form, scan, group))
     for name, message in diagnostics.warnings:
         record_warning(name, message)
-    cells = [results] if form else results  # a driver of release 0.2.0 passes no format, and expects a row for each
-    yield pa.table({"result": arrow_numpy.array([*map(pickle.dumps, cells)])})
+    yield pa.table({"result": arrow_numpy.array([pickle.dumps(results)])})
 
 
 def _conformed(schema: pa.Schema, make: Callable[[], Iterable[Any]]) -> Iterator[Any]:

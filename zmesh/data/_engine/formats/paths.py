@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import io
-import operator
 import os
 import random
 import re
@@ -21,11 +20,10 @@ from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.log import warn
-from zmesh._base.pickling import Call, name_or
+from zmesh._base.pickling import Call
 from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine.aliases import FileSystem, Paths
 from zmesh.data._engine.formats import sent_files
-from zmesh.data._engine.formats.earlier_urls import former_location
 from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.data._engine.lazy_modules import fs
 from zmesh.exceptions import ConfigError
@@ -45,9 +43,6 @@ _TABLE_FORMATS = {
     r"/metadata/[^/]*\.metadata\.json$": "Iceberg",
 }
 _NETWORK_ERRORS = (errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
-
-# Unpickles as `_on_arrival`. Earlier releases lack that, so they call `{}.get`, which returns the plain file.
-_ON_ARRIVAL = name_or(__name__, "_on_arrival", {}.get)
 
 
 @dataclass(frozen=True)
@@ -84,7 +79,7 @@ class File:
             original = sent_files.capture_file(self.path, is_source_small=self.may_be_sent)
             if original is not None:
                 blank = Call(File, self.path, self.size, self.filesystem)
-                return operator.call, (_ON_ARRIVAL, tuple(original), blank), vars(self)
+                return _on_arrival, (tuple(original), blank), vars(self)
         return super().__reduce_ex__(protocol)
 
     def stat(self) -> Any:
@@ -410,11 +405,7 @@ def list_files(
         info, shown = location_fs.get_file_info(path), redact(os.fspath(location))
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:
-                former = former_location(location_fs, os.fspath(location), filesystem)
-                hint = (
-                    f"; if zmesh 0.2.0 wrote it, it is at {former}" if former else _missing_path_hint(location_fs, path)
-                )
-                raise FileNotFoundError(f"{shown} does not exist{hint}")
+                raise FileNotFoundError(f"{shown} does not exist{_missing_path_hint(location_fs, path)}")
             missing += 1
         elif info.type == fs.FileType.Directory:
             entries = location_fs.get_file_info(fs.FileSelector(path, recursive=True))

@@ -6,7 +6,6 @@ or are a conflict. If its dataset reads the same table, so are the commits of ot
 """
 
 import hashlib
-import operator
 import os
 import re
 import struct
@@ -23,7 +22,6 @@ import pyarrow as pa
 from zmesh._base.files import same_server
 from zmesh._base.files.locations import resolve_delta
 from zmesh._base.log import warn
-from zmesh._base.pickling import name_or
 from zmesh.data._engine import blocks
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.arithmetic import is_number
@@ -149,13 +147,10 @@ def _scan_fragments(whole: pa.Schema, fragments: Sequence[Any], schema: pa.Schem
 
 
 class _DeltaVersion:
-    """The arguments of a DeltaTable, and what it must contain. Earlier releases send and receive only the arguments."""
+    """The arguments of a DeltaTable, and what it must contain."""
 
     def __init__(self, digest: str, arguments: tuple[Any, ...]) -> None:
         self.digest, self.arguments = digest, arguments
-
-    def __reduce__(self) -> Any:
-        return operator.call, (name_or(__name__, "_DeltaVersion", {}.get), self.digest, self.arguments)
 
     def open(self) -> Any:
         """Return the table, at this host's S3 endpoint if it needs that and finds the very version there."""
@@ -176,6 +171,7 @@ def _scan_delta(tables: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
     import deltalake
 
     for version in tables:
+        # A dataset that was stored before 0.5.0 has only the arguments.
         table = version.open() if isinstance(version, _DeltaVersion) else deltalake.DeltaTable(*version)
         yield from table.scan(schema.names)
 

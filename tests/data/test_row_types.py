@@ -1,4 +1,4 @@
-"""Where releases 0.2.0 and 0.3.0 differ, programs written for either still work, without a warning."""
+"""The types and keys of the rows that user code receives, also where only some rows have a key."""
 
 import contextlib
 import copy
@@ -21,11 +21,8 @@ pd = pytest.importorskip("pandas")
 import numpy as np  # noqa: E402
 
 import zmesh  # noqa: E402
-from tests.releases.history import extract_release  # noqa: E402
 from zmesh import data  # noqa: E402
-from zmesh._api import internal  # noqa: E402
 from zmesh._base.pickling import cloud_dumps  # noqa: E402
-from zmesh.data._engine.formats import sent_files  # noqa: E402
 from zmesh.data.expressions import lit  # noqa: E402
 
 # Integers
@@ -195,7 +192,7 @@ def test_other_consumers_accept_the_rows_of_a_union(tmp_path):
     union().write_sql("insert into items values(?, ?, ?)", connect)
 
 
-def test_the_rows_of_a_union_equal_those_of_both_releases(tmp_path):
+def test_the_rows_of_a_union_equal_dicts_with_and_without_the_other_columns(tmp_path):
     rows, padded = union().take_all(), [{"id": 1, "a": None, "b": None}, {"id": 2, "a": None, "b": 5}]
     assert rows == [{"id": 1, "a": None}, {"id": 2, "b": 5}]
     assert rows == json.loads(json.dumps(rows)) == padded
@@ -271,29 +268,11 @@ def test_the_size_of_a_dict_does_not_grow_with_the_keys_of_the_others():
     assert counts.map(lambda row: {"moved": row["words"]}).size_bytes() < 100 * 1000
 
 
-@pytest.mark.parametrize("commit", ["7d573ba2", "c5f72b68", None])
-def test_rows_unpickle_as_plain_dicts_in_other_releases_and_without_zmesh(commit, tmp_path):
+def test_rows_unpickle_as_plain_dicts_without_zmesh(tmp_path):
     rows = events().take_all() + union().take_all()
-    imports = "pickle, sys, zmesh.stored" if commit else "pickle, sys"
-    program = f"import {imports}; rows = pickle.load(sys.stdin.buffer); print(rows, type(rows[-1]))"
-    folder = extract_release(commit, tmp_path) if commit else tmp_path
-    output = subprocess.check_output([sys.executable, "-c", program], input=cloud_dumps(rows), cwd=folder)
+    program = "import pickle, sys; rows = pickle.load(sys.stdin.buffer); print(rows, type(rows[-1]))"
+    output = subprocess.check_output([sys.executable, "-c", program], input=cloud_dumps(rows), cwd=tmp_path)
     assert output.decode() == f"{rows} {dict}\n"
-
-
-@pytest.mark.parametrize("commit", ["7d573ba2", "c5f72b68"])
-def test_a_dataset_that_takes_its_local_files_along_unpickles_in_other_releases(commit, tmp_path, monkeypatch):
-    monkeypatch.setattr(sent_files, "has_other_hosts", lambda: True)
-    monkeypatch.setattr(sent_files, "SENT_BYTES_MAX", 0)  # the ref of the contents would need a mesh
-    (tmp_path / "lines.txt").write_text("a\nb\n")
-    blob, _ = internal.serialize(data.read_text(tmp_path / "lines.txt"), "the dataset")
-    program = (
-        "import sys, zmesh; from zmesh._api import internal; zmesh.init(num_cpus=1); "
-        "print(internal.deserialize(sys.stdin.buffer.read()).take_all())"
-    )
-    folder = extract_release(commit, tmp_path)
-    output = subprocess.check_output([sys.executable, "-c", program], input=blob, cwd=folder)
-    assert output.decode() == "[{'text': 'a'}, {'text': 'b'}]\n"
 
 
 def test_the_pickles_of_a_program_hold_plain_dicts():
@@ -331,11 +310,9 @@ def test_a_broken_link_without_an_extension_is_skipped(kind, tmp_path, caplog):
 
 
 @pytest.mark.parametrize("suffix", ["#2", "?"])
-def test_urls_that_an_earlier_release_truncated_are_reported_with_the_old_path(suffix, tmp_path):
-    data.range(1).write_parquet(f"file://{tmp_path}/other{suffix}")
-    assert data.read_parquet(f"file://{tmp_path}/other{suffix}").count() == 1
+def test_a_url_is_not_cut_at_a_special_character(suffix, tmp_path):
     data.range(2).write_parquet(tmp_path / "run")
-    with pytest.raises(FileNotFoundError, match=f"it is at file://{tmp_path}/run$"):
+    with pytest.raises(FileNotFoundError):
         data.read_parquet(f"file://{tmp_path}/run{suffix}")
     data.range(1).write_parquet(f"file://{tmp_path}/run{suffix}")
     assert data.read_parquet(f"file://{tmp_path}/run{suffix}").count() == 1
