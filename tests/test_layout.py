@@ -279,7 +279,7 @@ def test_nothing_draws_from_the_global_random_generators():
     # These seed or restore them, or draw a missing seed from them, which programs rely on to be reproducible.
     exempt = (
         "zmesh._runtime.program.generators",
-        "zmesh.data._engine.exchange",
+        "zmesh.data._engine.operators.exchange",
         "zmesh.rl",
         "zmesh.tune",
         "zmesh.train",
@@ -341,13 +341,8 @@ def test_only_the_table_of_capabilities_tests_versions():
     assert [f"{module}:{line}" for module in modules for line in version_tests(tree_of(module))] == []
 
 
-def test_the_data_engine_has_no_loose_modules_except_those_that_pickles_name():
-    """Earlier releases look for these at their released paths. A new module belongs in a folder."""
-    shared = "aliases"  # no pickle names it, but all folders use it
-    released = """allocators arithmetic arrow_numpy batch_formats blocks chain columns exchange grouping joins
-        kernels lazy_modules lists operations optional_keys options pieces polars_expressions queries report
-        schemas sorting steps task_context temporal"""
-    assert sorted(path.stem for path in ROOT.glob("zmesh/data/_engine/[!_]*.py")) == [shared, *released.split()]
+def test_every_module_of_the_data_engine_is_in_a_folder():
+    assert [path.name for path in ROOT.glob("zmesh/data/_engine/*.py")] == ["__init__.py"]
 
 
 def test_values_rebinds_no_module_globals():

@@ -60,7 +60,35 @@ _MOVED_BEFORE_0_5 = {
     "zmesh.wire": "zmesh._wire",
 }
 # New rows go here. Cache keys keep the old paths of these modules.
-_MOVED_SINCE_0_5: dict[str, str] = {}
+_MOVED_SINCE_0_5 = {
+    "zmesh.data._engine.aliases": "zmesh.data._engine.base.aliases",
+    "zmesh.data._engine.allocators": "zmesh.data._engine.base.allocators",
+    "zmesh.data._engine.arithmetic": "zmesh.data._engine.computation.arithmetic",
+    "zmesh.data._engine.arrow_numpy": "zmesh.data._engine.conversion.arrow_numpy",
+    "zmesh.data._engine.batch_formats": "zmesh.data._engine.conversion.batch_formats",
+    "zmesh.data._engine.blocks": "zmesh.data._engine.tables.blocks",
+    "zmesh.data._engine.chain": "zmesh.data._engine.execution.chain",
+    "zmesh.data._engine.columns": "zmesh.data._engine.operators.columns",
+    "zmesh.data._engine.exchange": "zmesh.data._engine.operators.exchange",
+    "zmesh.data._engine.execution.earlier_tasks": "zmesh.data._engine.operators.stored_plans",
+    "zmesh.data._engine.grouping": "zmesh.data._engine.computation.grouping",
+    "zmesh.data._engine.joins": "zmesh.data._engine.computation.joins",
+    "zmesh.data._engine.kernels": "zmesh.data._engine.computation.kernels",
+    "zmesh.data._engine.lazy_modules": "zmesh.data._engine.base.lazy_modules",
+    "zmesh.data._engine.lists": "zmesh.data._engine.computation.lists",
+    "zmesh.data._engine.operations": "zmesh.data._engine.operators.operations",
+    "zmesh.data._engine.optional_keys": "zmesh.data._engine.tables.optional_keys",
+    "zmesh.data._engine.options": "zmesh.data._engine.operators.options",
+    "zmesh.data._engine.pieces": "zmesh.data._engine.tables.pieces",
+    "zmesh.data._engine.polars_expressions": "zmesh.data._engine.computation.polars_expressions",
+    "zmesh.data._engine.queries": "zmesh.data._engine.computation.queries",
+    "zmesh.data._engine.report": "zmesh.data._engine.execution.report",
+    "zmesh.data._engine.schemas": "zmesh.data._engine.tables.schemas",
+    "zmesh.data._engine.sorting": "zmesh.data._engine.computation.sorting",
+    "zmesh.data._engine.steps": "zmesh.data._engine.operators.steps",
+    "zmesh.data._engine.task_context": "zmesh.data._engine.base.task_context",
+    "zmesh.data._engine.temporal": "zmesh.data._engine.computation.temporal",
+}
 MOVED = _MOVED_BEFORE_0_5 | _MOVED_SINCE_0_5
 _MOVED_BACK = {new: old for old, new in _MOVED_SINCE_0_5.items()}
 
@@ -68,16 +96,20 @@ _MOVED_BACK = {new: old for old, new in _MOVED_SINCE_0_5.items()}
 # Both modules have their current paths.
 RENAMED = {
     "zmesh._options.arguments:Takes": "zmesh._options.arguments:CallSignature",
+    "zmesh.data._engine.operators.exchange:finish_aggregates": (
+        "zmesh.data._engine.operators.stored_plans:finish_aggregates"
+    ),
+    "zmesh.data._engine.operators.exchange:split_groups": "zmesh.data._engine.operators.stored_plans:split_groups",
     "zmesh.data.expressions:_called": "zmesh.data.expressions:_call_udf",
-    "zmesh.data.expressions:_is_in": "zmesh.data._engine.arithmetic:is_in",
-    "zmesh.data.expressions:_rounded": "zmesh.data._engine.temporal:round_time",
+    "zmesh.data.expressions:_is_in": "zmesh.data._engine.computation.arithmetic:is_in",
+    "zmesh.data.expressions:_rounded": "zmesh.data._engine.computation.temporal:round_time",
     "zmesh.data.expressions:_same": "zmesh.data.expressions:_identity",
     "zmesh.data.sources:_run_query": "zmesh.data._engine.formats.sql:read_query",
 }
 # {"module:old name": ("module:current name", its first argument)}, for functions that have been merged into one.
 MERGED = {
-    "zmesh.data.expressions:_floor_divide": ("zmesh.data._engine.arithmetic:calculate", "//"),
-    "zmesh.data.expressions:_modulo": ("zmesh.data._engine.arithmetic:calculate", "%"),
+    "zmesh.data.expressions:_floor_divide": ("zmesh.data._engine.computation.arithmetic:calculate", "//"),
+    "zmesh.data.expressions:_modulo": ("zmesh.data._engine.computation.arithmetic:calculate", "%"),
 }
 
 

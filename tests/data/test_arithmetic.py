@@ -17,10 +17,10 @@ pa = pytest.importorskip("pyarrow")
 duckdb = pytest.importorskip("duckdb")
 
 from zmesh.data import aggregate, expressions  # noqa: E402
-from zmesh.data._engine import kernels  # noqa: E402
-from zmesh.data._engine.grouping import aggregate_block, aggregate_groups, merge_aggregates  # noqa: E402
+from zmesh.data._engine.computation import kernels  # noqa: E402
+from zmesh.data._engine.computation.grouping import aggregate_block, aggregate_groups, merge_aggregates  # noqa: E402
 from zmesh.data._engine.plan.expression_parser import parse_expression  # noqa: E402
-from zmesh.data._engine.schemas import concat_tables  # noqa: E402
+from zmesh.data._engine.tables.schemas import concat_tables  # noqa: E402
 from zmesh.data.expressions import col, lit  # noqa: E402
 
 INTEGERS = [pa.type_for_alias(f"{sign}int{bits}") for sign in ("", "u") for bits in (8, 16, 32, 64)]

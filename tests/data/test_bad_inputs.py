@@ -18,7 +18,7 @@ np = pytest.importorskip("numpy", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh import data  # noqa: E402
-from zmesh.data._engine import kernels  # noqa: E402
+from zmesh.data._engine.computation import kernels  # noqa: E402
 from zmesh.data._write import write_files  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 
@@ -82,7 +82,7 @@ def test_schema_takes_the_type_of_a_null_column_from_later_rows(blocks: int) -> 
 
 
 def test_schema_reads_a_limited_number_of_rows_for_a_null_column(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.data._engine.columns.TYPED_ROWS_MAX", 5)
+    monkeypatch.setattr("zmesh.data._engine.operators.columns.TYPED_ROWS_MAX", 5)
     mapped = data.range(40, override_num_blocks=8).map(lambda row: {"a": "x" if row["id"] > 35 else None})
     assert mapped.schema().types == [pa.null()]
 

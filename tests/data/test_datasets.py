@@ -23,12 +23,13 @@ from pyarrow import csv as arrow_csv  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data import _split  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
-from zmesh.data._engine import exchange, kernels  # noqa: E402
+from zmesh.data._engine.computation import kernels  # noqa: E402
+from zmesh.data._engine.computation.sorting import Order  # noqa: E402
 from zmesh.data._engine.execution import executor  # noqa: E402
 from zmesh.data._engine.formats import files  # noqa: E402
+from zmesh.data._engine.operators import exchange  # noqa: E402
 from zmesh.data._engine.optimizer.pushdown import optimize  # noqa: E402
 from zmesh.data._engine.plan import known_row_count  # noqa: E402
-from zmesh.data._engine.sorting import Order  # noqa: E402
 from zmesh.data.datasource import FilenameProvider, Partitioning, PathPartitionFilter  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 
@@ -226,7 +227,9 @@ def test_results_do_not_depend_on_the_number_of_partitions(monkeypatch: pytest.M
     other = data.from_items([{"k": key, "name": str(key)} for key in range(0, 60, 2)]).materialize()
 
     def results() -> list[Any]:
-        joined = {how: source.join(other, how, 3, on="k").count() for how in zmesh.data._engine.exchange.JOIN_TYPES}
+        joined = {
+            how: source.join(other, how, 3, on="k").count() for how in zmesh.data._engine.operators.exchange.JOIN_TYPES
+        }
         groups = source.groupby(["t", "k"]).aggregate(agg.Sum("v"), agg.Std("v"), agg.Count()).sort(["t", "k"])
         counted = {row["t"]: row["count()"] for row in source.groupby("t").count().iter_rows()}
         in_groups = source.groupby("k").map_groups(lambda group: {"n": [len(set(group["k"])), len(group["k"])]})
@@ -943,7 +946,7 @@ def test_the_status_line_shows_progress_and_is_erased(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
-    monkeypatch.setattr("zmesh.data._engine.report.REFRESH_INTERVAL_S", 0.0)
+    monkeypatch.setattr("zmesh.data._engine.execution.report.REFRESH_INTERVAL_S", 0.0)
     data.range(4).map(dict).sort("id").take_all()
     lines = capsys.readouterr().err.split("\r\x1b[K")
     assert any("map(dict): " in line for line in lines)

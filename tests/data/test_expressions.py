@@ -17,7 +17,7 @@ import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
-from zmesh.data._engine import arithmetic  # noqa: E402
+from zmesh.data._engine.computation import arithmetic  # noqa: E402
 from zmesh.data.expressions import col, lit, when, where  # noqa: E402
 from zmesh.exceptions import SchemaError  # noqa: E402
 

@@ -11,8 +11,8 @@ pytest.importorskip("polars", reason="in the extra `data`")
 import numpy as np  # noqa: E402
 
 from zmesh import data  # noqa: E402
-from zmesh.data._engine import steps  # noqa: E402
 from zmesh.data._engine.computation import group_runs  # noqa: E402
+from zmesh.data._engine.operators import steps  # noqa: E402
 
 ROWS = range(90)
 TABLE = pa.table(

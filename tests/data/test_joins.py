@@ -12,7 +12,7 @@ pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh import data  # noqa: E402
-from zmesh.data._engine import exchange  # noqa: E402
+from zmesh.data._engine.operators import exchange  # noqa: E402
 
 
 def test_an_outer_join_fills_unmatched_array_cells_with_none() -> None:

@@ -7,8 +7,7 @@ pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pl = pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh.data import aggregate  # noqa: E402
-from zmesh.data._engine import grouping, kernels  # noqa: E402
-from zmesh.data._engine.computation import key_runs  # noqa: E402
+from zmesh.data._engine.computation import grouping, kernels, key_runs  # noqa: E402
 
 
 @pytest.mark.parametrize("dtype", ["int8", "int32", "int64", "uint64"])

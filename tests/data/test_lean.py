@@ -17,18 +17,15 @@ pl = pytest.importorskip("polars", reason="in the extra `data`")
 import pyarrow as pa  # noqa: E402
 from pyarrow import parquet  # noqa: E402
 
-from zmesh.data._engine import (  # noqa: E402  # noqa: E402
-    allocators,
-    arrow_numpy,
-    joins,
-    kernels,
-)
+from zmesh.data._engine.base import allocators  # noqa: E402
+from zmesh.data._engine.computation import joins, kernels  # noqa: E402
+from zmesh.data._engine.computation.queries import computed  # noqa: E402
+from zmesh.data._engine.conversion import arrow_numpy  # noqa: E402
 from zmesh.data._engine.conversion.block_builder import build_column  # noqa: E402
 from zmesh.data._engine.execution.dependencies import needs_pandas  # noqa: E402
 from zmesh.data._engine.optimizer import fuse  # noqa: E402
 from zmesh.data._engine.optimizer.pushdown import optimize  # noqa: E402
-from zmesh.data._engine.queries import computed  # noqa: E402
-from zmesh.data._engine.schemas import concat_tables  # noqa: E402
+from zmesh.data._engine.tables.schemas import concat_tables  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
 LISTS: list[list[Any]] = [

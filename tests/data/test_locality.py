@@ -8,7 +8,7 @@ import pytest
 
 import zmesh
 from zmesh.data._engine.execution import locality
-from zmesh.data._engine.pieces import Block
+from zmesh.data._engine.tables.pieces import Block
 
 
 def host_of(block):

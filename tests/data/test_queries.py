@@ -16,7 +16,7 @@ import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
-from zmesh.data._engine import grouping, kernels, polars_expressions, queries  # noqa: E402
+from zmesh.data._engine.computation import grouping, kernels, polars_expressions, queries  # noqa: E402
 from zmesh.data._engine.formats import parquet  # noqa: E402
 from zmesh.data._engine.optimizer import streamed_joins  # noqa: E402
 from zmesh.data.expressions import col, when, with_columns  # noqa: E402
@@ -172,7 +172,7 @@ def test_a_query_that_fails_is_run_step_by_step(scan):
 
 @pytest.mark.parametrize("name", COLUMNS)
 def test_top_k_in_a_scan_agrees_with_a_full_sort(name, scan, monkeypatch):
-    monkeypatch.setattr("zmesh.data._engine.sorting.SCAN_ROWS_PER_TOP_ROW", 1)
+    monkeypatch.setattr("zmesh.data._engine.computation.sorting.SCAN_ROWS_PER_TOP_ROW", 1)
     values = pa.concat_arrays([pa.nulls(2, COLUMNS[name].type), COLUMNS[name], COLUMNS[name]])
     source = scan(a=values, b=range(len(values)))
     for descending in (False, True):

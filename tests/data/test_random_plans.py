@@ -24,8 +24,8 @@ import zmesh  # noqa: E402
 from tests.data.random_tables import BY_NAME, DOMAINS, ODD_NAMES, normalized, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
-from zmesh.data._engine.blocks import canonical_schema  # noqa: E402
 from zmesh.data._engine.formats.parquet import _is_for_polars  # noqa: E402
+from zmesh.data._engine.tables.blocks import canonical_schema  # noqa: E402
 from zmesh.data.expressions import col, when  # noqa: E402
 
 QUICK_SEEDS = 15
@@ -36,20 +36,20 @@ SEEDS = [
 MODES = list(itertools.product((False, True), repeat=2))  # (tiny limits, optimizer)
 ROWS_MAX = 300
 TINY_LIMITS = {
-    "_engine.arithmetic.SLICE_ROWS": 4,
-    "_engine.blocks.CHUNKS_MAX": 1,
-    "_engine.chain.FIRST_ROWS": 2,
-    "_engine.chain.SLICE_ROWS_MAX": 7,
-    "_engine.exchange.MERGED_ROWS_MIN": 1,
-    "_engine.grouping.CODED_ROWS_MIN": 1,
-    "_engine.grouping.SAMPLE_ROWS": 2,
-    "_engine.grouping.SAMPLED_ROWS_MIN": 1,
+    "_engine.computation.arithmetic.SLICE_ROWS": 4,
+    "_engine.tables.blocks.CHUNKS_MAX": 1,
+    "_engine.execution.chain.FIRST_ROWS": 2,
+    "_engine.execution.chain.SLICE_ROWS_MAX": 7,
+    "_engine.operators.exchange.MERGED_ROWS_MIN": 1,
+    "_engine.computation.grouping.CODED_ROWS_MIN": 1,
+    "_engine.computation.grouping.SAMPLE_ROWS": 2,
+    "_engine.computation.grouping.SAMPLED_ROWS_MIN": 1,
     "_engine.computation.key_runs.RUN_ROWS_MIN": 3,
-    "_engine.sorting.SCAN_ROWS_PER_TOP_ROW": 1,
+    "_engine.computation.sorting.SCAN_ROWS_PER_TOP_ROW": 1,
     "_engine.formats.parquet.GROUP_COST_BYTES": 1,
     "_engine.formats.parquet.BUNDLED_FILES_MIN": 1,
-    "_engine.exchange.PART_BYTES_MIN": 16,
-    "_engine.exchange.SAMPLES": 3,
+    "_engine.operators.exchange.PART_BYTES_MIN": 16,
+    "_engine.operators.exchange.SAMPLES": 3,
     "_engine.execution.executor.LARGE_PIECE_BYTES": 400,
     "_engine.execution.executor.PIECE_BYTES": 200,
     "_engine.execution.executor.REDUCED_PIECE_BYTES": 300,
@@ -58,15 +58,15 @@ TINY_LIMITS = {
     "_engine.formats.parquet.POLARS_ROWS_MIN": 1,
     "_engine.optimizer.streamed_joins.STREAMED_ROWS_MIN": 8,
     "_engine.optimizer.pushdown.TOP_ROWS_MAX": 3,
-    "_engine.chain.SMALL_TABLE_BYTES": 100,
+    "_engine.execution.chain.SMALL_TABLE_BYTES": 100,
     "_engine.formats.parquet.PIECE_BYTES_MIN": 1,
     "_engine.computation.aggregation.ORIGIN_ABOVE": 1,
-    "_engine.joins.PREFILTER_RATIO": 2,
-    "_engine.joins.STREAMED_ROWS": 9,
-    "_engine.steps.BUFFERED_ROWS_MAX": 5,
-    "_engine.steps.QUERY_ROWS_MIN": 1,
-    "_engine.queries.STEPS_MAX": 5,
-    "_engine.steps.FIRST_ROWS": 2,
+    "_engine.computation.joins.PREFILTER_RATIO": 2,
+    "_engine.computation.joins.STREAMED_ROWS": 9,
+    "_engine.operators.steps.BUFFERED_ROWS_MAX": 5,
+    "_engine.operators.steps.QUERY_ROWS_MIN": 1,
+    "_engine.computation.queries.STEPS_MAX": 5,
+    "_engine.operators.steps.FIRST_ROWS": 2,
     "sources.BLOCKS_MAX": 2,
     "sources.PIECE_BYTES_MAX": 1000,
     "sources.PIECE_BYTES_MIN": 100,
@@ -454,7 +454,11 @@ def test_a_random_plan_agrees_with_duckdb(seed, tmp_path, database):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_random_plan_of_lazy_queries_agrees_with_duckdb(seed, tmp_path, database, monkeypatch):
     """The general generator rarely produces files that polars scans, or joins with unique keys."""
-    for name in ("formats.parquet.POLARS_ROWS_MIN", "streamed_joins.STREAMED_ROWS_MIN", "steps.QUERY_ROWS_MIN"):
+    for name in (
+        "formats.parquet.POLARS_ROWS_MIN",
+        "optimizer.streamed_joins.STREAMED_ROWS_MIN",
+        "operators.steps.QUERY_ROWS_MIN",
+    ):
         monkeypatch.setattr(f"zmesh.data._engine.{name}", 1)
     generator = PlainGenerator(seed, tmp_path, database)
     check(generator, generator.plan(), modes=[(False, True), (True, True)][: 1 + seed % 2], part_bytes=[8000])

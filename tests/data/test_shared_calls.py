@@ -25,14 +25,14 @@ import pyarrow.parquet as pq  # noqa: E402
 import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
+from zmesh.data._engine.base.task_context import record_warning  # noqa: E402
 from zmesh.data._engine.computation.group_runs import GroupRun  # noqa: E402
 from zmesh.data._engine.execution import chunks, recorded_calls, rehearsal, shared_calls  # noqa: E402
 from zmesh.data._engine.execution.outcomes import Outcome, OutOfTurnError  # noqa: E402
+from zmesh.data._engine.execution.report import SourceWarnings  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 from zmesh.data._engine.formats import bundles  # noqa: E402
-from zmesh.data._engine.report import SourceWarnings  # noqa: E402
-from zmesh.data._engine.steps import BatchStep, RowStep  # noqa: E402
-from zmesh.data._engine.task_context import record_warning  # noqa: E402
+from zmesh.data._engine.operators.steps import BatchStep, RowStep  # noqa: E402
 from zmesh.data.expressions import lit  # noqa: E402
 
 SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:72").split(":")))

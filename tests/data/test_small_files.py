@@ -15,8 +15,8 @@ import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh._base.log import forget_warnings  # noqa: E402
+from zmesh.data._engine.base.task_context import collect_diagnostics  # noqa: E402
 from zmesh.data._engine.formats import bundles, csv_dialect  # noqa: E402
-from zmesh.data._engine.task_context import collect_diagnostics  # noqa: E402
 
 SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:12").split(":")))
 HEADERS = ["id,town", '"id","town"', "id,town\r", "id ,town ", "town,id", "id;town", "Sales\nid,town", "\ufeffid,town"]

@@ -9,7 +9,7 @@ pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
-from zmesh.data._engine import sorting  # noqa: E402
+from zmesh.data._engine.computation import sorting  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
 

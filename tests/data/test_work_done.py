@@ -138,8 +138,8 @@ def test_a_shared_plan_may_be_empty_or_filtered_further(shop):
 
 @pytest.mark.parametrize("values", [[3, -2, 0], [5], [None, 1, 9], [-(2**63), 2**63 - 1, 0], [2**63 - 1, 2**63 - 3]])
 def test_groups_of_integers_stay_sorted_if_several_tasks_merge_them(values, monkeypatch):
-    monkeypatch.setattr("zmesh.data._engine.exchange.MERGED_ROWS_MIN", 1)
-    monkeypatch.setattr("zmesh.data._engine.grouping.CODED_ROWS_MIN", 1)
+    monkeypatch.setattr("zmesh.data._engine.operators.exchange.MERGED_ROWS_MIN", 1)
+    monkeypatch.setattr("zmesh.data._engine.computation.grouping.CODED_ROWS_MIN", 1)
     table = pa.Table.from_pylist([{"a": a, "b": b} for a in values for b in values])
     counts = data.from_arrow([table, table]).groupby(["a", "b"]).count()
     expected = table.sort_by([("a", "ascending"), ("b", "ascending")]).to_pylist()

@@ -7,6 +7,7 @@ It prints {case: a description of the value}.
 
 import json
 import pickle
+import sqlite3
 import sys
 from pathlib import Path
 
@@ -29,6 +30,10 @@ def dataset():
     rows = data.from_items(ROWS).filter(expr=expression()).map(lambda row: row).rename_columns({"kind": "group"})
     joined = rows.join(data.read_csv("a.csv"), "inner").drop_columns("facts")
     return joined.groupby("group").sum("price").sort("group").limit(2)
+
+
+def connect():
+    return sqlite3.connect(":memory:")
 
 
 def preprocessor():
@@ -77,6 +82,12 @@ def outputs_of(module):
 # {case: (how to make the value, how to describe it)}
 CASES = {
     "dataset": (dataset, lambda rows: rows.take_all()),
+    "aggregates": (lambda: data.from_items(ROWS).groupby("kind").sum("id"), lambda rows: rows.take_all()),
+    "groups": (
+        lambda: data.from_items(ROWS).groupby("kind").map_groups(lambda group: {"rows": [len(group["id"])]}),
+        lambda rows: rows.take_all(),
+    ),
+    "query": (lambda: data.read_sql("select 1 as one", connect), lambda rows: rows.take_all()),
     "expression": (expression, lambda condition: len(data.from_items(ROWS).filter(expr=condition).take_all())),
     "preprocessor": (preprocessor, lambda fitted: fitted.transform(data.from_items(ROWS)).take_all()),
     "objects": (

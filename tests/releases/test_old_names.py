@@ -10,6 +10,7 @@ from tests.releases.test_memo_keys import run
 from zmesh import _moved, stored
 
 EVERY_RELEASE = ("expression", "objects", "error", "function", "remote function", "submodules", "module")
+DATASETS = ("aggregates", "groups", "query")
 
 
 def load_global(module, name):
@@ -36,10 +37,10 @@ def test_every_row_leads_to_something_that_exists():
     ("commit", "cases"),
     [
         ("8ba8d941", EVERY_RELEASE),
-        ("7d573ba2", EVERY_RELEASE),
-        ("c5f72b68", (*EVERY_RELEASE, "dataset")),
-        ("0682cdef", (*EVERY_RELEASE, "dataset", "preprocessor")),
-        ("16dc45a2", (*EVERY_RELEASE, "dataset", "preprocessor")),
+        ("7d573ba2", (*EVERY_RELEASE, *DATASETS)),
+        ("c5f72b68", (*EVERY_RELEASE, *DATASETS, "dataset")),
+        ("0682cdef", (*EVERY_RELEASE, *DATASETS, "dataset", "preprocessor")),
+        ("16dc45a2", (*EVERY_RELEASE, *DATASETS, "dataset", "preprocessor")),
     ],
 )
 def test_values_that_name_internal_modules_open(commit, cases, tmp_path):

@@ -19,11 +19,13 @@ from zmesh._base.validation import check_integer
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.as_ray._expressions import random
 from zmesh.data import _write, aggregate, sources
-from zmesh.data._engine import blocks, exchange, plan
+from zmesh.data._engine import plan
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import files
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.pieces import Block, Piece
+from zmesh.data._engine.operators import exchange
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Block, Piece
 from zmesh.data._identity import recipes
 from zmesh.data._types import Path, Paths, Seed, WriteOptions
 from zmesh.data.dataset import Dataset, MaterializedDataset

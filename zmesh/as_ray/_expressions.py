@@ -16,7 +16,7 @@ import pyarrow as pa
 from zmesh._base.ray_variants import native
 from zmesh.data._engine import plan
 from zmesh.data._engine.execution.settings import RunSettings
-from zmesh.data._engine.pieces import Block, Piece
+from zmesh.data._engine.tables.pieces import Block, Piece
 from zmesh.data.context import RandomSeedConfig
 from zmesh.data.dataset import Dataset
 from zmesh.data.expressions import Expr, col

@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine.batch_formats import to_arrays, to_batch, to_rows
+from zmesh.data._engine.conversion.batch_formats import to_arrays, to_batch, to_rows
 from zmesh.data._engine.conversion.block_builder import from_batch
 from zmesh.data._engine.formats.output_directory import OutputDirectory
 from zmesh.data._engine.formats.paths import resolve_path

@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # for type checkers and editors
     from zmesh.data._connectors import read_excel as read_excel
     from zmesh.data._connectors import read_iceberg as read_iceberg
     from zmesh.data._connectors import read_videos as read_videos
-    from zmesh.data._engine.columns import Schema as Schema
+    from zmesh.data._engine.operators.columns import Schema as Schema
     from zmesh.data.context import ActorPoolStrategy as ActorPoolStrategy
     from zmesh.data.context import DataContext as DataContext
     from zmesh.data.context import DatasetContext as DatasetContext
@@ -62,7 +62,7 @@ if TYPE_CHECKING:  # for type checkers and editors
 
 _EXPORTS = {
     "zmesh.data._connectors": ("read_audio", "read_delta", "read_excel", "read_iceberg", "read_videos"),
-    "zmesh.data._engine.columns": ("Schema",),
+    "zmesh.data._engine.operators.columns": ("Schema",),
     "zmesh.data.context": (
         "ActorPoolStrategy",
         "DataContext",

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
-from zmesh.data._engine.columns import Schema
-from zmesh.data._engine.pieces import Block, Piece
+from zmesh.data._engine.execution.report import RunStats
+from zmesh.data._engine.operators.columns import Schema
 from zmesh.data._engine.plan import Node
-from zmesh.data._engine.report import RunStats
+from zmesh.data._engine.tables.pieces import Block, Piece
 
 
 class DatasetLike(Protocol):

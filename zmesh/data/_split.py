@@ -13,15 +13,15 @@ from zmesh._api import internal
 from zmesh._base.log import warn
 from zmesh.data._counts import parse_count
 from zmesh.data._dataset_protocol import DatasetLike
-from zmesh.data._engine.chain import count_live_hosts
-from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.execution import locality
+from zmesh.data._engine.execution.chain import count_live_hosts
 from zmesh.data._engine.execution.dependencies import PANDAS_MODULES
 from zmesh.data._engine.execution.executor import execute
+from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, RunStats
 from zmesh.data._engine.execution.settings import RunSettings
-from zmesh.data._engine.pieces import Block, split_blocks
+from zmesh.data._engine.operators.columns import Schema
 from zmesh.data._engine.plan import Materialized, result_of
-from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
+from zmesh.data._engine.tables.pieces import Block, split_blocks
 from zmesh.data.context import DataContext
 from zmesh.data.iterator import DataIterator
 from zmesh.exceptions import OwnerDiedError

@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypedDict
 
 import numpy as np
 
-from zmesh.data._engine.aliases import Batch as Batch
-from zmesh.data._engine.aliases import FileSystem as FileSystem
-from zmesh.data._engine.aliases import Path as Path
-from zmesh.data._engine.aliases import Paths as Paths
-from zmesh.data._engine.aliases import Seed as Seed
+from zmesh.data._engine.base.aliases import Batch as Batch
+from zmesh.data._engine.base.aliases import FileSystem as FileSystem
+from zmesh.data._engine.base.aliases import Path as Path
+from zmesh.data._engine.base.aliases import Paths as Paths
+from zmesh.data._engine.base.aliases import Seed as Seed
 from zmesh.data.context import ActorPoolStrategy, RandomSeedConfig, SaveMode, TaskPoolStrategy
 
 if TYPE_CHECKING:

@@ -25,23 +25,23 @@ from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_errors
 from zmesh.data._counts import check_number, parse_optional_count
 from zmesh.data._dataset_protocol import DatasetLike
-from zmesh.data._engine import exchange
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.batch_formats import with_structs
-from zmesh.data._engine.blocks import with_vectors
-from zmesh.data._engine.columns import reorder
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.lazy_modules import fs, pq
+from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.batch_formats import with_structs
 from zmesh.data._engine.conversion.block_builder import convert_objects
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import table_formats
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
 from zmesh.data._engine.formats.paths import check_url, refuse_write_into_table, resolve_path
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
-from zmesh.data._engine.lazy_modules import fs, pq
-from zmesh.data._engine.pieces import Block, Piece
+from zmesh.data._engine.operators import exchange
+from zmesh.data._engine.operators.columns import reorder
 from zmesh.data._engine.plan import Exchange, has_nan_for_null, is_uneven, marking_real_nans
-from zmesh.data._engine.schemas import is_flat
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.tables.blocks import with_vectors
+from zmesh.data._engine.tables.pieces import Block, Piece
+from zmesh.data._engine.tables.schemas import is_flat
 from zmesh.data._types import (
     ParquetWriteOptions,
     Path,

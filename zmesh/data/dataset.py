@@ -18,18 +18,27 @@ from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
 from zmesh.data._counts import check_number, parse_count, parse_optional_count
 from zmesh.data._dataset_protocol import DatasetLike
-from zmesh.data._engine import blocks, columns, exchange, plan
-from zmesh.data._engine.aliases import SkippedRecord
-from zmesh.data._engine.batch_formats import BLOCK_FORMAT, check_batch_format, to_arrays, to_batch, with_structs
-from zmesh.data._engine.columns import Schema
+from zmesh.data._engine import plan
+from zmesh.data._engine.base.aliases import SkippedRecord
+from zmesh.data._engine.computation.joins import Join
+from zmesh.data._engine.computation.sorting import Order
+from zmesh.data._engine.conversion.batch_formats import (
+    BLOCK_FORMAT,
+    check_batch_format,
+    to_arrays,
+    to_batch,
+    with_structs,
+)
 from zmesh.data._engine.execution import locality
 from zmesh.data._engine.execution.executor import execute
+from zmesh.data._engine.execution.report import RunStats
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import sinks
-from zmesh.data._engine.joins import Join
-from zmesh.data._engine.operations import Operation, Reduce
-from zmesh.data._engine.options import parse_resources
-from zmesh.data._engine.pieces import Block, Piece, check_block_types, collect_rows, record_batches, split_blocks
+from zmesh.data._engine.operators import columns, exchange
+from zmesh.data._engine.operators.columns import Schema
+from zmesh.data._engine.operators.operations import Operation, Reduce
+from zmesh.data._engine.operators.options import parse_resources
+from zmesh.data._engine.operators.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -43,10 +52,9 @@ from zmesh.data._engine.plan import (
 )
 from zmesh.data._engine.plan.expression_parser import parse_expression
 from zmesh.data._engine.plan.summary import summarize
-from zmesh.data._engine.report import RunStats
-from zmesh.data._engine.schemas import concat_tables, unify_schemas
-from zmesh.data._engine.sorting import Order
-from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Block, Piece, check_block_types, collect_rows, record_batches, split_blocks
+from zmesh.data._engine.tables.schemas import concat_tables, unify_schemas
 from zmesh.data._identity import descriptions, recipes
 from zmesh.data._types import (
     AddColumnOptions,

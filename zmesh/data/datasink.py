@@ -11,13 +11,13 @@ import pyarrow as pa
 from zmesh._api import internal
 from zmesh._base import pickling
 from zmesh.data._dataset_protocol import DatasetLike
-from zmesh.data._engine import exchange
-from zmesh.data._engine.batch_formats import with_structs
-from zmesh.data._engine.blocks import arrow_schema
+from zmesh.data._engine.base.task_context import TaskContext
+from zmesh.data._engine.conversion.batch_formats import with_structs
 from zmesh.data._engine.execution.settings import RunSettings
-from zmesh.data._engine.pieces import Block, Piece
+from zmesh.data._engine.operators import exchange
 from zmesh.data._engine.plan import Exchange
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.tables.blocks import arrow_schema
+from zmesh.data._engine.tables.pieces import Block, Piece
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

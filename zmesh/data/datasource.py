@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from zmesh.data._engine.aliases import Batch, FileSystem, Paths
+from zmesh.data._engine.base.aliases import Batch, FileSystem, Paths
 from zmesh.data._engine.conversion.block_builder import from_batch
 from zmesh.data._engine.formats.files import read_files
 from zmesh.data._engine.formats.paths import (

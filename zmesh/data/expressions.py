@@ -47,13 +47,14 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, arrow_numpy, kernels, lists, optional_keys, temporal
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.base.task_context import record_division
+from zmesh.data._engine.computation import arithmetic, kernels, lists, temporal
+from zmesh.data._engine.conversion import arrow_numpy, categories
 from zmesh.data._engine.conversion.block_builder import build_column
-from zmesh.data._engine.lazy_modules import pc
-from zmesh.data._engine.schemas import concat_tables, unify_schemas
-from zmesh.data._engine.task_context import record_division
+from zmesh.data._engine.tables import optional_keys
+from zmesh.data._engine.tables.schemas import concat_tables, unify_schemas
 from zmesh.data._types import (
     TypeLike,
 )

@@ -7,10 +7,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
 from zmesh.data import aggregate as aggregates
-from zmesh.data._engine import blocks, columns, exchange, grouping, plan
-from zmesh.data._engine.operations import Reduce
-from zmesh.data._engine.options import parse_resources
-from zmesh.data._engine.steps import BatchStep
+from zmesh.data._engine import plan
+from zmesh.data._engine.computation import grouping
+from zmesh.data._engine.operators import columns, exchange
+from zmesh.data._engine.operators.operations import Reduce
+from zmesh.data._engine.operators.options import parse_resources
+from zmesh.data._engine.operators.steps import BatchStep
+from zmesh.data._engine.tables import blocks
 from zmesh.data._identity import recipes
 from zmesh.data._types import (
     BatchFormat,

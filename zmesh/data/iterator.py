@@ -12,9 +12,9 @@ import pyarrow as pa
 
 from zmesh._base.log import warn
 from zmesh.data._counts import check_number, parse_optional_count
-from zmesh.data._engine import arrow_numpy, optional_keys
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.batch_formats import (
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.conversion.batch_formats import (
     BLOCK_FORMAT,
     check_batch_format,
     stack_arrays,
@@ -22,10 +22,11 @@ from zmesh.data._engine.batch_formats import (
     to_rows,
     with_structs,
 )
-from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.conversion.block_builder import convert_value
-from zmesh.data._engine.pieces import Block
-from zmesh.data._engine.schemas import concat_tables, rebatch
+from zmesh.data._engine.operators.columns import Schema
+from zmesh.data._engine.tables import optional_keys
+from zmesh.data._engine.tables.pieces import Block
+from zmesh.data._engine.tables.schemas import concat_tables, rebatch
 from zmesh.data._types import (
     Batch,
     BatchFormat,

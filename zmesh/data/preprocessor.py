@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 import pyarrow as pa
 
 from zmesh import stored
-from zmesh.data._engine.batch_formats import column_to_numpy, to_batch
+from zmesh.data._engine.conversion.batch_formats import column_to_numpy, to_batch
 from zmesh.data._engine.conversion.block_builder import from_batch
 
 if TYPE_CHECKING:

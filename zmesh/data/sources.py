@@ -20,8 +20,10 @@ import pyarrow as pa
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh.data._counts import parse_count, parse_num_blocks
-from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base import allocators
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.task_context import parse_on_error
+from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.conversion.block_builder import from_batch, from_rows, is_masked, to_numpy
 from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
@@ -29,13 +31,14 @@ from zmesh.data._engine.formats.json_inference import JsonInference
 from zmesh.data._engine.formats.parquet import ParquetSource
 from zmesh.data._engine.formats.paths import File, PartitioningLike, as_endings, list_files, shuffle_files
 from zmesh.data._engine.formats.sql import read_query
-from zmesh.data._engine.operations import Inspect
-from zmesh.data._engine.options import check_options, parse_resources
-from zmesh.data._engine.pieces import Block, Piece, SizeHints
+from zmesh.data._engine.operators import columns
+from zmesh.data._engine.operators.operations import Inspect
+from zmesh.data._engine.operators.options import check_options, parse_resources
+from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.plan import Apply, Materialized, Read, parse_columns
-from zmesh.data._engine.schemas import unify_schemas
-from zmesh.data._engine.steps import Step
-from zmesh.data._engine.task_context import parse_on_error
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Block, Piece, SizeHints
+from zmesh.data._engine.tables.schemas import unify_schemas
 from zmesh.data._identity import recipes
 from zmesh.data._types import (
     Connection,

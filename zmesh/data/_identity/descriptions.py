@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base.log import warn
+from zmesh.data._engine.base.lazy_modules import pc
 from zmesh.data._engine.formats.paths import File, current_infos
-from zmesh.data._engine.lazy_modules import pc
 from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Call, Recipe
 from zmesh.data.datasource import FileBasedDatasource
 

@@ -8,7 +8,7 @@ import types
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.base.lazy_modules import pc
 
 
 class Node(Protocol):

@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from zmesh.data._engine.batch_formats import column_to_numpy
+from zmesh.data._engine.conversion.batch_formats import column_to_numpy
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor
 from zmesh.data.preprocessors._columns import column_names, is_list, to_array, vector_column

@@ -1,1 +1,1 @@
-"""The algorithms behind expressions and grouping. Plans name only the modules that call them."""
+"""The algorithms on single tables: arithmetic, expressions, grouping, joins and sorting."""

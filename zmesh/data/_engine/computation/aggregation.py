@@ -9,9 +9,9 @@ import functools
 from decimal import Decimal
 from typing import Any
 
-from zmesh.data._engine.aliases import Frame
+from zmesh.data._engine.base.aliases import Frame
+from zmesh.data._engine.base.lazy_modules import pl
 from zmesh.data._engine.computation.decimals import magnitude
-from zmesh.data._engine.lazy_modules import pl
 
 DIGITS_MAX = 38  # the maximum precision of a decimal in polars
 ROWS_DIGITS = 12  # a task is assumed to have fewer than 10**ROWS_DIGITS rows

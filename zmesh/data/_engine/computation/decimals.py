@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
-from zmesh.data._engine.aliases import Column
-from zmesh.data._engine.lazy_modules import pc, pl
+from zmesh.data._engine.base.aliases import Column
+from zmesh.data._engine.base.lazy_modules import pc, pl
+from zmesh.data._engine.conversion import arrow_numpy
 
 _DIGITS = pa.decimal256(1, 0)
 _INT256_SAFE = 9.9e74

@@ -12,8 +12,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, kernels, optional_keys
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.tables import optional_keys
 
 GROWTH = 8  # each run has this many times the groups of the previous one, so a limit needs few calls
 GROUPS_MAX = 4096  # the maximum number of groups in a run

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from zmesh.data._engine.aliases import Frame
-from zmesh.data._engine.lazy_modules import pl
+from zmesh.data._engine.base.aliases import Frame
+from zmesh.data._engine.base.lazy_modules import pl
 
 RUN_ROWS_MIN = 8  # hashing this many rows takes as long as aggregating one run of several rows
 

@@ -5,8 +5,8 @@ import operator
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from zmesh.data._engine import arithmetic
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.computation import arithmetic
 from zmesh.data.expressions import (
     Expr,
     _call_udf,

@@ -12,10 +12,11 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base import pickling
-from zmesh.data._engine import arrow_numpy, optional_keys
-from zmesh.data._engine.aliases import Column, Table
-from zmesh.data._engine.batch_formats import column_to_cells
-from zmesh.data._engine.blocks import (
+from zmesh.data._engine.base.aliases import Column, Table
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.conversion.batch_formats import column_to_cells
+from zmesh.data._engine.tables import optional_keys
+from zmesh.data._engine.tables.blocks import (
     EXACT_MAX,
     Dicts,
     NestedList,

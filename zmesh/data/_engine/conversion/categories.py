@@ -5,8 +5,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
-from zmesh.data._engine.aliases import Column
+from zmesh.data._engine.base.aliases import Column
+from zmesh.data._engine.conversion import arrow_numpy
 
 
 def is_ordered(kind: pa.DataType) -> bool:

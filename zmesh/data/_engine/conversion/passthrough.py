@@ -22,10 +22,11 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base.sparse_dicts import Unpadded
-from zmesh.data._engine import arrow_numpy, blocks, optional_keys
-from zmesh.data._engine.aliases import Column, Table
-from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
+from zmesh.data._engine.base.aliases import Column, Table
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.conversion.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
 from zmesh.data._engine.conversion.block_builder import from_batch, from_rows, from_series, is_masked
+from zmesh.data._engine.tables import blocks, optional_keys
 
 _TIMESTAMP_DTYPES = [f"datetime64[{unit}]" for unit in ("s", "ms", "us", "ns")]
 _INFERRED_TYPES = (pa.null(), pa.bool_(), pa.int64(), pa.float64(), pa.string(), pa.binary())

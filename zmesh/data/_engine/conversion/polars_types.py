@@ -5,10 +5,10 @@
 
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, arrow_numpy, blocks
-from zmesh.data._engine.aliases import Column
-from zmesh.data._engine.computation import aggregation
-from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.base.aliases import Column
+from zmesh.data._engine.computation import aggregation, arithmetic
+from zmesh.data._engine.conversion import arrow_numpy, categories
+from zmesh.data._engine.tables import blocks
 
 _PLAIN_IDS = {
     *(set(arrow_numpy.DTYPES) - {pa.float16().id}),

@@ -9,7 +9,7 @@ import struct
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.base.task_context import TaskContext
 
 _MARKED = bytes.fromhex("7ffda40000000000")  # a quiet NaN whose payload fits into floats of any width
 

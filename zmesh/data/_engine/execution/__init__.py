@@ -1,1 +1,1 @@
-"""Executes an optimized plan from the driver: divides it into tasks, and decides which of them starts next."""
+"""Executes an optimized plan: divides it into tasks, decides which of them starts next, and runs it in a worker."""

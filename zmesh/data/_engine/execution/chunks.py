@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._api.failing_hosts import report_caught
+from zmesh.data._engine.base.task_context import TaskContext, collect_diagnostics
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.execution.outcomes import ABANDONED, Outcome, make_calls
-from zmesh.data._engine.task_context import TaskContext, collect_diagnostics
 
 SAMPLE_S = 0.05  # the calls of this much time give an estimate; a chunk is meant to take as long
 OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls are offered again

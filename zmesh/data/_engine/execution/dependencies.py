@@ -7,10 +7,10 @@ ignored. See docs/internals/data-imports.md.
 import sys
 
 from zmesh._api import internal
-from zmesh.data._engine.blocks import is_numeric
+from zmesh.data._engine.operators.steps import BatchStep, RowStep, Step, UdfStep
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.plan import Materialized, Node, Read, walk
-from zmesh.data._engine.steps import BatchStep, RowStep, Step, UdfStep
+from zmesh.data._engine.tables.blocks import is_numeric
 
 BASE_MODULES = ("zmesh.data._engine.execution.preload",)
 KERNEL_MODULES = (*BASE_MODULES, "polars", "pyarrow.compute", "pyarrow.parquet")

@@ -10,26 +10,22 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import exchange
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.columns import identity, with_nulls
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.execution.dependencies import modules_to_preload
 from zmesh.data._engine.execution.pipeline import Pipeline
 from zmesh.data._engine.execution.settings import (
     RunSettings,
 )
 from zmesh.data._engine.formats.inference import SchemaInference, scan_results
-from zmesh.data._engine.operations import Filter, Select
+from zmesh.data._engine.operators import exchange
+from zmesh.data._engine.operators.columns import identity, with_nulls
+from zmesh.data._engine.operators.operations import Filter, Select
+from zmesh.data._engine.operators.options import Resources
+from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.optimizer import Chain, fuse, streamed_joins
 from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
 from zmesh.data._engine.optimizer.shared_plans import optimize_shared
-from zmesh.data._engine.options import Resources
-from zmesh.data._engine.pieces import (
-    Block,
-    Piece,
-    SizeHints,
-    pass_through,
-)
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -43,9 +39,13 @@ from zmesh.data._engine.plan import (
     task_cpus,
     with_inputs,
 )
-from zmesh.data._engine.schemas import as_floats, promoted_columns, unify_schemas
-from zmesh.data._engine.steps import Step
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.tables.pieces import (
+    Block,
+    Piece,
+    SizeHints,
+    pass_through,
+)
+from zmesh.data._engine.tables.schemas import as_floats, promoted_columns, unify_schemas
 from zmesh.exceptions import (
     SchemaError,
     TaskError,

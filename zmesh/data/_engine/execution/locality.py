@@ -7,9 +7,9 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.actor import ActorHandle
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.blocks import compact
-from zmesh.data._engine.pieces import Block, Span, split_blocks
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.tables.blocks import compact
+from zmesh.data._engine.tables.pieces import Block, Span, split_blocks
 from zmesh.exceptions import MeshError
 from zmesh.remote_function import remote
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy

@@ -9,10 +9,11 @@ from collections.abc import Iterable, Iterator
 import pyarrow as pa
 
 from zmesh._base.log import warn
-from zmesh.data._engine import blocks, kernels
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.steps import Step
-from zmesh.data._engine.task_context import ColumnReports, column_reports
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.task_context import ColumnReports, column_reports
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.operators.steps import Step
+from zmesh.data._engine.tables import blocks
 
 
 def fill(tables: Iterable[Table | Frame], step: Step, number: int) -> Iterator[Table | Frame]:

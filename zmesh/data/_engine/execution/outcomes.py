@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from zmesh._api import internal
-from zmesh.data._engine import blocks
+from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.computation.group_runs import GroupRun
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.tables import blocks
 
 SAMPLE_ITEMS = 1000  # a longer list's size is estimated from this many items
 PICKLED_NUMBER_BYTES, NUMBER_BYTES, OUTCOME_BYTES = 9, 40, 500  # the last two in memory

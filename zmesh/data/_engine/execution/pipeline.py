@@ -7,9 +7,11 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh.data._engine.aliases import SkippedRecord
-from zmesh.data._engine.chain import TaskResult
+from zmesh.data._engine.base.aliases import SkippedRecord
+from zmesh.data._engine.base.task_context import TaskContext
+from zmesh.data._engine.execution.chain import TaskResult
 from zmesh.data._engine.execution.missing_columns import ColumnTracker
+from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, OperatorStats, SourceWarnings
 from zmesh.data._engine.execution.scheduler import Assignment, OutputSlot, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
@@ -20,17 +22,15 @@ from zmesh.data._engine.execution.workers import (
     TaskPool,
 )
 from zmesh.data._engine.optimizer import Chain
-from zmesh.data._engine.pieces import (
+from zmesh.data._engine.plan import Read
+from zmesh.data._engine.tables.pieces import (
     Block,
     Piece,
     lineage_refs_of,
     pack_pieces,
     pass_through,
 )
-from zmesh.data._engine.plan import Read
-from zmesh.data._engine.report import REFRESH_INTERVAL_S, OperatorStats, SourceWarnings
-from zmesh.data._engine.schemas import concat_tables
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.tables.schemas import concat_tables
 from zmesh.exceptions import (
     ActorError,
     MeshError,

@@ -11,9 +11,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine.allocators import size_of
+from zmesh.data._engine.base.allocators import size_of
+from zmesh.data._engine.base.task_context import DiagnosticsQueue
 from zmesh.data._engine.computation.group_runs import GroupRun
-from zmesh.data._engine.task_context import DiagnosticsQueue
 
 BARRIER: Any = pa.Table.from_batches([], pa.schema([]))  # built-in steps pass on any table without rows and columns
 

@@ -20,17 +20,17 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import kernels
-from zmesh.data._engine.allocators import size_of
+from zmesh.data._engine.base.allocators import size_of
+from zmesh.data._engine.base.task_context import DiagnosticsQueue, TaskContext, collect_diagnostics, record_warning
+from zmesh.data._engine.computation import kernels
 from zmesh.data._engine.computation.group_runs import GroupRun
+from zmesh.data._engine.computation.queries import computed
 from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.execution.outcomes import Outcome
 from zmesh.data._engine.execution.read_ahead import Window
 from zmesh.data._engine.execution.recorded_calls import RecordedCalls
 from zmesh.data._engine.execution.shared_calls import CALL_MIN_S, Sharer, sharers_of
-from zmesh.data._engine.pieces import LazyTable
-from zmesh.data._engine.queries import computed
-from zmesh.data._engine.task_context import DiagnosticsQueue, TaskContext, collect_diagnostics, record_warning
+from zmesh.data._engine.tables.pieces import LazyTable
 
 # Tables are rehearsed if they would fit into the block with this many times the usual output. The margin is wider if
 # the end of a block can cut a batch, because all later batches would then have been computed in vain.

@@ -12,12 +12,12 @@ from typing import Any
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
-from zmesh.data._engine.allocators import LIBRARIES_VARIABLE, polars_variables
-from zmesh.data._engine.chain import count_live_hosts
-from zmesh.data._engine.pieces import (
+from zmesh.data._engine.base.allocators import LIBRARIES_VARIABLE, polars_variables
+from zmesh.data._engine.execution.chain import count_live_hosts
+from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, RunStats
+from zmesh.data._engine.tables.pieces import (
     SLACK,
 )
-from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
 from zmesh.data.context import DataContext
 from zmesh.runtime_context import get_runtime_context
 

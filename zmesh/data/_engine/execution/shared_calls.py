@@ -23,14 +23,14 @@ from typing import Any, cast
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh.data._engine import blocks
-from zmesh.data._engine.allocators import size_of
+from zmesh.data._engine.base.allocators import size_of
+from zmesh.data._engine.base.task_context import TaskContext, record_warning
 from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.execution.chunks import SAMPLE_S, Chunk, Report, StepMemory
 from zmesh.data._engine.execution.outcomes import Outcome, OutOfTurnError, compacted, make_calls
 from zmesh.data._engine.execution.read_ahead import BARRIER, Window
 from zmesh.data._engine.execution.recorded_calls import RecordedCalls
-from zmesh.data._engine.task_context import TaskContext, record_warning
+from zmesh.data._engine.tables import blocks
 from zmesh.exceptions import ActorError, GetTimeoutError, SerializationError
 
 # A call is worth moving if it takes longer than this, plus the time for its input and output at this rate.

@@ -13,9 +13,10 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST, HostHealth
 from zmesh.actor import kill
-from zmesh.data._engine import allocators
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.chain import TaskResult, count_live_hosts, run_chain
+from zmesh.data._engine.base import allocators
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.task_context import TaskContext
+from zmesh.data._engine.execution.chain import TaskResult, count_live_hosts, run_chain
 from zmesh.data._engine.execution.chunks import Chunk, StepMemory, memories_of
 from zmesh.data._engine.execution.dependencies import libraries_of
 from zmesh.data._engine.execution.idle_actors import BorrowedActors, Loan, lend
@@ -25,12 +26,11 @@ from zmesh.data._engine.execution.settings import (
     RunSettings,
 )
 from zmesh.data._engine.execution.shared_calls import sharing_calls
+from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.optimizer import Chain
-from zmesh.data._engine.pieces import (
+from zmesh.data._engine.tables.pieces import (
     load_pieces,
 )
-from zmesh.data._engine.steps import Step
-from zmesh.data._engine.task_context import TaskContext
 from zmesh.remote_function import remote
 
 TASK_RETRIES = 3  # also for actors, because one batch may crash every actor that processes it

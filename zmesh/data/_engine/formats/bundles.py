@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from zmesh.data._engine import blocks
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.task_context import collect_diagnostics, track_files
 from zmesh.data._engine.formats import files, streams
 from zmesh.data._engine.formats.files import WHOLE, Span
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.task_context import collect_diagnostics, track_files
+from zmesh.data._engine.tables import blocks
 
 FILE_BYTES_MAX = 128 << 10
 FILES_MAX = 128  # per bundle

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import Any, Literal
 
-from zmesh.data._engine import blocks
+from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import File, without_compression
 from zmesh.data._engine.formats.streams import Storage
-from zmesh.data._engine.task_context import record_warning
+from zmesh.data._engine.tables import blocks
 
 DELIMITERS = (",", ";", "\t", "|")
 SAMPLE_LINES, SAMPLE_BYTES = 200, 1 << 20

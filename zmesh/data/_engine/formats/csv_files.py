@@ -10,15 +10,16 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.base.task_context import record_skipped, record_warning
+from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.formats import csv_dialect, csv_quotes, csv_types, files, streams
 from zmesh.data._engine.formats.csv_dialect import BLANKS, Dialect, Options
 from zmesh.data._engine.formats.csv_types import Converter, Profile
 from zmesh.data._engine.formats.files import Span
 from zmesh.data._engine.formats.paths import File, changed_error
-from zmesh.data._engine.lazy_modules import pc
-from zmesh.data._engine.task_context import record_skipped, record_warning
+from zmesh.data._engine.tables import blocks
 from zmesh.exceptions import ConfigError
 
 _TOTAL = re.compile(r"(grand )?totals?:?|sum:?|summe:?|gesamt\w*:?", re.IGNORECASE)

@@ -12,15 +12,15 @@ import pyarrow as pa
 
 from zmesh._base.log import warn
 from zmesh._base.validation import as_integer
-from zmesh.data._engine import blocks
+from zmesh.data._engine.base.task_context import collect_diagnostics
 from zmesh.data._engine.formats import bundles, csv_dialect, files, streams
 from zmesh.data._engine.formats.csv_dialect import DELIMITERS, Dialect, Options
 from zmesh.data._engine.formats.csv_files import Plan, Scan, classify, read, scan
 from zmesh.data._engine.formats.csv_types import Profile
 from zmesh.data._engine.formats.inference import SMALL_FILES, SchemaInference
 from zmesh.data._engine.formats.paths import File, is_documentation, without_compression
-from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import collect_diagnostics
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
 
 SAMPLE_BYTES = 256 << 10  # read to guess the types
 EXPLAINED_FILES = 5

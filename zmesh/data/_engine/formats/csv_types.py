@@ -13,10 +13,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
-from zmesh.data._engine.blocks import EXACT_MAX
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.formats.csv_dialect import AMBIGUOUS_NUMBER, Dialect, Options
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.tables.blocks import EXACT_MAX
 
 _TIMESTAMPS = [pa.timestamp(unit, zone) for zone in (None, "UTC") for unit in ("s", "ns", "us")]  # ns end in 2262
 _FINE_TIMES = [pa.time64("us"), pa.time64("ns")]

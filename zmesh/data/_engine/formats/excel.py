@@ -9,11 +9,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from zmesh.data._engine import blocks
+from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.formats import csv_dialect, csv_files
 from zmesh.data._engine.formats.csv_dialect import Record
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.task_context import record_warning
+from zmesh.data._engine.tables import blocks
 
 Rows = dict[int, dict[int, Any]]  # {row: {column: value}} without the empty cells, counted from 1
 _FORMAT_LITERAL = re.compile(r'"[^"]*"|\[[^]]*]|[\\_*].')  # text, colors, conditions and spacing in a number format

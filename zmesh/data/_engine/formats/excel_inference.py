@@ -13,17 +13,17 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import blocks
-from zmesh.data._engine.aliases import Column, Table
+from zmesh.data._engine.base.aliases import Column, Table
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats import bundles, csv_inference, excel, files
 from zmesh.data._engine.formats.csv_dialect import Dialect
 from zmesh.data._engine.formats.csv_types import Converter, Profile
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.paths import File, changed_error
-from zmesh.data._engine.lazy_modules import pc
-from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import record_warning
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
 from zmesh.exceptions import ConfigError, SchemaError
 
 _NUMBERS = frozenset((pa.int64(), pa.uint64(), pa.float64()))

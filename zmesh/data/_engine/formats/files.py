@@ -13,13 +13,13 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.task_context import is_collecting, record_skipped, record_warning, track_file
+from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import COMPRESSED, File, for_other_hosts, is_connection_lost, refresh_files
-from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import is_collecting, record_skipped, record_warning, track_file
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
 from zmesh.exceptions import ConfigError
 
 PIECE_BYTES_MIN = 1 << 20  # smaller files are read together

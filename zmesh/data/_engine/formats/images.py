@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.task_context import record_warning
 
 ORIENTATION = 0x0112  # the EXIF tag; 1 means upright
 BITS_PER_SAMPLE = 0x0102  # the TIFF tag

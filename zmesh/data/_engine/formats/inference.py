@@ -8,15 +8,15 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.task_context import collect_diagnostics, record_warning
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.execution.report import SourceWarnings
 from zmesh.data._engine.formats import bundles, files
 from zmesh.data._engine.formats.files import Span, SplitFunction
 from zmesh.data._engine.formats.paths import File, refresh_files
-from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.report import SourceWarnings
-from zmesh.data._engine.schemas import conform
-from zmesh.data._engine.task_context import collect_diagnostics, record_warning
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
+from zmesh.data._engine.tables.schemas import conform
 
 SMALL_BYTES, SMALL_FILES = 256 << 10, 16  # up to these limits, scanning in the driver is faster than a task
 

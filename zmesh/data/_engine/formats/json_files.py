@@ -16,14 +16,14 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from zmesh.data._engine import blocks
+from zmesh.data._engine.base.task_context import collect_diagnostics, record_skipped, record_warning
 from zmesh.data._engine.conversion.block_builder import from_rows, object_column
 from zmesh.data._engine.formats import files, json_types, streams
 from zmesh.data._engine.formats.files import Span
 from zmesh.data._engine.formats.json_types import Shape, TooDeepError
 from zmesh.data._engine.formats.paths import File, changed_error
 from zmesh.data._engine.formats.streams import Storage
-from zmesh.data._engine.task_context import collect_diagnostics, record_skipped, record_warning
+from zmesh.data._engine.tables import blocks
 
 SCAN_BYTES = 1 << 20  # per chunk; Python parses a whole chunk if it has a new key or type
 SAMPLE_BYTES = 16 << 10  # parsed by Python for an initial schema, if an eighth of this was not enough

@@ -8,13 +8,13 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import blocks
 from zmesh.data._engine.formats import bundles, files, streams
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.json_files import Layout, Options, Plan, classify, detect, read, scan, split_offsets
 from zmesh.data._engine.formats.json_types import Shape
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.pieces import Piece, SizeHints
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
 
 SPARSE_COLUMNS_MAX = 2000  # the limit on columns if each row has only a few of them
 EXPLAINED_FILES = 5

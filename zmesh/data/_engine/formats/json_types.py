@@ -8,9 +8,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
-from zmesh.data._engine.blocks import EXACT_MAX
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.tables.blocks import EXACT_MAX
 
 DEPTH_MAX = 60  # Arrow cannot send deeper types between processes
 NESTED_KEYS_MAX = 10_000  # a nested object with more distinct keys is never a struct

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.conversion.block_builder import from_rows
 from zmesh.data._engine.formats.files import whole_file_pieces
 from zmesh.data._engine.formats.media_containers import is_truncated, split_recordings
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import record_warning
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
 
 REORDERED_FRAMES_MAX = 16  # as in H.264
 FRAMES_PER_TABLE = 8

@@ -11,7 +11,7 @@ from typing import Any
 
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.log import warn
-from zmesh.data._engine.lazy_modules import fs
+from zmesh.data._engine.base.lazy_modules import fs
 
 # Followed by the ID of a write, this names its staging directory. With ".json" appended, it names its manifest.
 STAGING_PREFIX = ".zmesh-"

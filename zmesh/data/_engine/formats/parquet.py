@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from zmesh._base.log import warn
-from zmesh.data._engine import arrow_numpy, blocks, kernels, polars_expressions
-from zmesh.data._engine.blocks import is_numeric
-from zmesh.data._engine.conversion import categories, polars_types
+from zmesh.data._engine.base.lazy_modules import pl
+from zmesh.data._engine.base.task_context import record_fallback, record_skipped
+from zmesh.data._engine.computation import kernels, polars_expressions
+from zmesh.data._engine.computation.queries import Query, failures
+from zmesh.data._engine.conversion import arrow_numpy, categories, polars_types
 from zmesh.data._engine.formats import bundles
 from zmesh.data._engine.formats.files import (
     PIECE_BYTES_MIN,
@@ -30,11 +32,10 @@ from zmesh.data._engine.formats.files import (
 from zmesh.data._engine.formats.parquet_footers import Columns, Footer, read_footer
 from zmesh.data._engine.formats.parquet_reader import ParquetReader
 from zmesh.data._engine.formats.paths import File, for_other_hosts
-from zmesh.data._engine.lazy_modules import pl
-from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.queries import Query, failures
-from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
-from zmesh.data._engine.task_context import record_fallback, record_skipped
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.blocks import is_numeric
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
+from zmesh.data._engine.tables.schemas import concat_tables, conform, unify_schemas
 from zmesh.data.expressions import referenced_columns, where
 
 FOOTER_THREADS = 32  # for object storage, where each footer costs a round trip

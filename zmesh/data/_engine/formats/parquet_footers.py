@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine.lazy_modules import pq
+from zmesh.data._engine.base.lazy_modules import pq
 
 TAIL_BYTES = 64 << 10  # read in the hope that they include the whole footer, as Arrow does
 CACHED_BYTES = 4 << 20  # of serialized footers; parsed, they take several times as much

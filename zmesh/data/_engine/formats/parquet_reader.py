@@ -7,10 +7,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.lazy_modules import pq
+from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.formats.parquet_footers import read_footer
-from zmesh.data._engine.lazy_modules import pq
+from zmesh.data._engine.tables import blocks
 from zmesh.exceptions import ConfigError
 
 MICROSECONDS_MAX = 2**63 // 1000  # the range of timestamp[ns] around the epoch: the years 1677 to 2262

@@ -22,10 +22,10 @@ from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.log import warn
 from zmesh._base.pickling import Call
 from zmesh._base.urls import redact, redacted_errors, split_url
-from zmesh.data._engine.aliases import FileSystem, Paths
+from zmesh.data._engine.base.aliases import FileSystem, Paths
+from zmesh.data._engine.base.lazy_modules import fs
 from zmesh.data._engine.formats import sent_files
 from zmesh.data._engine.formats.output_directory import recover_writes
-from zmesh.data._engine.lazy_modules import fs
 from zmesh.exceptions import ConfigError
 
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # null in a partition directory's name, as in Arrow, polars and Spark

@@ -18,17 +18,18 @@ from zmesh._base import stamps
 from zmesh._base.files import same_server
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
-from zmesh.data._engine import arrow_numpy, blocks, kernels
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.batch_formats import column_to_numpy, to_rows
-from zmesh.data._engine.conversion import real_nans
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.lazy_modules import fs, pc, pq
+from zmesh.data._engine.base.task_context import TaskContext, record_warning
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.computation.grouping import split_by_key
+from zmesh.data._engine.conversion import arrow_numpy, real_nans
+from zmesh.data._engine.conversion.batch_formats import column_to_numpy, to_rows
 from zmesh.data._engine.conversion.block_builder import from_rows
 from zmesh.data._engine.formats.paths import HIVE_NULL, resolve_path
 from zmesh.data._engine.formats.sql_types import is_psycopg
-from zmesh.data._engine.grouping import split_by_key
-from zmesh.data._engine.lazy_modules import fs, pc, pq
-from zmesh.data._engine.schemas import concat_tables, conform, rebatch, unify_schemas
-from zmesh.data._engine.task_context import TaskContext, record_warning
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.schemas import concat_tables, conform, rebatch, unify_schemas
 from zmesh.exceptions import SchemaError
 
 SAMPLE_VALUES = 1000  # sampled per column to decide on dictionary encoding

@@ -7,10 +7,10 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.blocks import deduplicate_names
+from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.conversion.block_builder import from_rows
 from zmesh.data._engine.formats.sql_types import is_psycopg, type_without_values, with_declared_digits
+from zmesh.data._engine.tables.blocks import deduplicate_names
 
 FIRST_FETCH_ROWS = 100  # their size determines how many rows are fetched next
 FETCH_ROWS_MAX = 10_000

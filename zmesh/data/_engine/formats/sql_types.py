@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine.aliases import Column
+from zmesh.data._engine.base.aliases import Column
 
 DIGITS_MAX = 38  # of a decimal128, which is the widest that Delta Lake and polars have
 # Without a declared type, batches may differ in scale, and must still fit DIGITS_MAX together.

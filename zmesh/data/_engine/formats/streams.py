@@ -19,8 +19,8 @@ from typing import Any
 import pyarrow as pa
 
 from zmesh._base import text
+from zmesh.data._engine.base.task_context import record_skipped, record_warning
 from zmesh.data._engine.formats.paths import File, changed_error
-from zmesh.data._engine.task_context import record_skipped, record_warning
 
 CHUNK_BYTES = 8 << 20  # parsed at once
 HEAD_BYTES = 64 << 10  # examined for the encoding and the line ends

@@ -22,13 +22,13 @@ import pyarrow as pa
 from zmesh._base.files import same_server
 from zmesh._base.files.locations import resolve_delta
 from zmesh._base.log import warn
-from zmesh.data._engine import blocks
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.arithmetic import is_number
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.computation.arithmetic import is_number
 from zmesh.data._engine.formats.files import PIECES_PER_CPU
-from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.plan import Read, walk
-from zmesh.data._engine.schemas import common_type, conform
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Piece, SizeHints
+from zmesh.data._engine.tables.schemas import common_type, conform
 from zmesh.exceptions import SchemaError
 
 FILES_PER_PIECE_MAX = 16

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, replace
 
-from zmesh.data._engine.blocks import PER_TABLE
-from zmesh.data._engine.options import Resources
+from zmesh.data._engine.operators.options import Resources
+from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -14,7 +14,7 @@ from zmesh.data._engine.plan import (
     is_uneven,
     known_columns,
 )
-from zmesh.data._engine.steps import Step
+from zmesh.data._engine.tables.blocks import PER_TABLE
 
 
 @dataclass(frozen=True)

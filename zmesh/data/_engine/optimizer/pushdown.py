@@ -11,8 +11,8 @@ from dataclasses import replace
 
 from zmesh.data._engine import plan
 from zmesh.data._engine.computation import predicates
-from zmesh.data._engine.joins import Output
-from zmesh.data._engine.operations import Compute, Drop, Filter, Inspect, Reduce, Rename, Select
+from zmesh.data._engine.computation.joins import Output
+from zmesh.data._engine.operators.operations import Compute, Drop, Filter, Inspect, Reduce, Rename, Select
 from zmesh.data._engine.plan import Apply, Exchange, JoinNode, Limit, Names, Node, Read, Union
 from zmesh.data.expressions import Expr, referenced_columns
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from zmesh.data._engine import plan
 from zmesh.data._engine.computation import predicates
-from zmesh.data._engine.operations import Compute, Filter
+from zmesh.data._engine.operators.operations import Compute, Filter
 from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
 from zmesh.data._engine.plan import Apply, JoinNode, Materialized, Node, Read
 

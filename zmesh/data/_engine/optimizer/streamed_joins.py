@@ -9,19 +9,20 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from zmesh.data._engine import exchange, kernels, plan
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.chain import SMALL_TABLE_BYTES, coalesce_tables
-from zmesh.data._engine.computation import predicates
-from zmesh.data._engine.joins import Join
-from zmesh.data._engine.operations import Filter
-from zmesh.data._engine.options import Resources
-from zmesh.data._engine.pieces import Block, LazyTable, Piece
+from zmesh.data._engine import plan
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.task_context import TaskContext
+from zmesh.data._engine.computation import kernels, predicates
+from zmesh.data._engine.computation.joins import Join
+from zmesh.data._engine.computation.queries import Query, computed
+from zmesh.data._engine.execution.chain import SMALL_TABLE_BYTES, coalesce_tables
+from zmesh.data._engine.operators import exchange
+from zmesh.data._engine.operators.operations import Filter
+from zmesh.data._engine.operators.options import Resources
+from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.plan import Apply, JoinNode, Node, Read
-from zmesh.data._engine.queries import Query, computed
-from zmesh.data._engine.schemas import concat_tables
-from zmesh.data._engine.steps import Step
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.tables.pieces import Block, LazyTable, Piece
+from zmesh.data._engine.tables.schemas import concat_tables
 
 SELECTIVITY = 0.3  # the fraction of rows that a condition is assumed to keep
 STREAMED_ROWS_MIN = 500_000  # storing a smaller side is cheaper than indexing the other side in several tasks

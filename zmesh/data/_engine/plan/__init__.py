@@ -7,18 +7,19 @@ from operator import is_
 from typing import Any
 
 from zmesh._base.plural import plural
-from zmesh.data._engine import columns, polars_expressions
-from zmesh.data._engine.blocks import check_names
+from zmesh.data._engine.base.task_context import parse_on_error
+from zmesh.data._engine.computation import polars_expressions
+from zmesh.data._engine.computation.joins import Join
+from zmesh.data._engine.computation.sorting import Order
 from zmesh.data._engine.conversion import real_nans
+from zmesh.data._engine.execution.report import SourceWarnings
 from zmesh.data._engine.formats.inference import SchemaInference
-from zmesh.data._engine.joins import Join
-from zmesh.data._engine.operations import Compute, Drop, Filter, Inspect, Operation, Rename, Select
-from zmesh.data._engine.options import UDF_OPTIONS, Resources, check_options, parse_resources
-from zmesh.data._engine.pieces import Block, Piece, SizeHints
-from zmesh.data._engine.report import SourceWarnings
-from zmesh.data._engine.sorting import Order
-from zmesh.data._engine.steps import Step, UdfStep, is_callable_class
-from zmesh.data._engine.task_context import parse_on_error
+from zmesh.data._engine.operators import columns
+from zmesh.data._engine.operators.operations import Compute, Drop, Filter, Inspect, Operation, Rename, Select
+from zmesh.data._engine.operators.options import UDF_OPTIONS, Resources, check_options, parse_resources
+from zmesh.data._engine.operators.steps import Step, UdfStep, is_callable_class
+from zmesh.data._engine.tables.blocks import check_names
+from zmesh.data._engine.tables.pieces import Block, Piece, SizeHints
 from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, where, with_columns
 
 Names = Sequence[str] | None  # all column names; None or empty if they are unknown until execution

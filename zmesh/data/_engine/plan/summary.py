@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from zmesh.data._engine import plan
-from zmesh.data._engine.blocks import arrow_schema
 from zmesh.data._engine.plan import Limit, Materialized, Node, Read
-from zmesh.data._engine.schemas import unify_schemas
+from zmesh.data._engine.tables.blocks import arrow_schema
+from zmesh.data._engine.tables.schemas import unify_schemas
 
 MAX_FILES = 16  # the footers of more files would take too long, especially in object storage
 MAX_COLUMNS = 20

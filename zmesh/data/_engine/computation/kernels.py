@@ -15,12 +15,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks
-from zmesh.data._engine.aliases import Column, Frame, Table
-from zmesh.data._engine.batch_formats import with_structs
-from zmesh.data._engine.conversion import categories, polars_types
-from zmesh.data._engine.lazy_modules import pl
-from zmesh.data._engine.schemas import concat_tables
+from zmesh.data._engine.base.aliases import Column, Frame, Table
+from zmesh.data._engine.base.lazy_modules import pl
+from zmesh.data._engine.conversion import arrow_numpy, categories, polars_types
+from zmesh.data._engine.conversion.batch_formats import with_structs
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.schemas import concat_tables
 
 
 def fits_frame(table: Table) -> bool:

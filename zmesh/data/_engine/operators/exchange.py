@@ -22,17 +22,26 @@ import pyarrow as pa
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base.log import warn
-from zmesh.data._engine import allocators, arrow_numpy, blocks, joins, kernels
-from zmesh.data._engine.aliases import Seed, Table
-from zmesh.data._engine.columns import distinct_rows
+from zmesh.data._engine.base import allocators
+from zmesh.data._engine.base.aliases import Seed, Table
+from zmesh.data._engine.computation import joins, kernels
 from zmesh.data._engine.computation.group_runs import GroupRun, group_runs
+from zmesh.data._engine.computation.grouping import (
+    aggregate_groups,
+    check_orders,
+    merge_groups,
+    partial_keys,
+    sort_by_key,
+)
+from zmesh.data._engine.computation.sorting import KeyRows, Order
+from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.execution import missing_columns
+from zmesh.data._engine.execution.report import OperatorStats
 from zmesh.data._engine.execution.settings import RunSettings
-from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_groups, partial_keys, sort_by_key
-from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
-from zmesh.data._engine.report import OperatorStats
-from zmesh.data._engine.schemas import concat_tables, conform, unify_blocks
-from zmesh.data._engine.sorting import KeyRows, Order
+from zmesh.data._engine.operators.columns import distinct_rows
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
+from zmesh.data._engine.tables.schemas import concat_tables, conform, unify_blocks
 from zmesh.data.context import RandomSeedConfig
 from zmesh.remote_function import remote
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import kernels
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.lazy_modules import pl
-from zmesh.data._engine.task_context import record_fallback
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.lazy_modules import pl
+from zmesh.data._engine.base.task_context import record_fallback
+from zmesh.data._engine.computation import kernels
 
 STEPS_MAX = 32  # the maximum number of steps in a query, because polars processes it recursively
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from zmesh.data._engine.aliases import SkippedRecord
+from zmesh.data._engine.base.aliases import SkippedRecord
 
 _local = threading.local()
 SKIPPED_MAX = 1000  # the maximum number of skipped files and rows that a task lists

@@ -4,8 +4,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, arrow_numpy
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.computation import arithmetic
+from zmesh.data._engine.conversion import arrow_numpy
 
 _CALENDAR_UNITS = ("day", "week", "month", "quarter", "year")
 

@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, kernels
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.lazy_modules import pl
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.computation.queries import Query, UnsupportedError
+from zmesh.data._engine.conversion import arrow_numpy, categories
 from zmesh.data._engine.conversion.block_builder import build_column
-from zmesh.data._engine.lazy_modules import pl
-from zmesh.data._engine.queries import Query, UnsupportedError
-from zmesh.data._engine.schemas import concat_tables
+from zmesh.data._engine.tables.schemas import concat_tables
 
 SCAN_ROWS_PER_TOP_ROW = 100  # if a limit keeps a larger fraction of a scan, reading the key twice does not pay
 NUMPY_ROWS_MAX = 20_000  # NumPy sorts this many numbers in a hundredth of the time that importing polars takes

@@ -7,7 +7,7 @@ from typing import Any
 
 from zmesh._options import actors, tasks
 from zmesh.data._counts import parse_count
-from zmesh.data._engine.steps import is_callable_class
+from zmesh.data._engine.operators.steps import is_callable_class
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 
 UDF_OPTIONS = (  # the options of methods that take a function, in addition to those of tasks and actors

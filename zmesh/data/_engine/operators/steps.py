@@ -15,24 +15,26 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base.sparse_dicts import Padded, Unpadded
-from zmesh.data._engine import arrow_numpy, blocks, kernels
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.allocators import size_of
-from zmesh.data._engine.computation.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
-from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput, have_same_cells
-from zmesh.data._engine.execution.outcomes import Outcome, collect
-from zmesh.data._engine.execution.read_ahead import BARRIER
-from zmesh.data._engine.execution.shared_calls import sharer_of, with_outcomes
-from zmesh.data._engine.lazy_modules import asyncio
-from zmesh.data._engine.queries import Query, computed
-from zmesh.data._engine.schemas import rebatch
-from zmesh.data._engine.task_context import (
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.allocators import size_of
+from zmesh.data._engine.base.lazy_modules import asyncio
+from zmesh.data._engine.base.task_context import (
     TaskContext,
     last_file,
     locate_row,
     record_fallback,
     record_skipped,
 )
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.computation.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
+from zmesh.data._engine.computation.queries import Query, computed
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput, have_same_cells
+from zmesh.data._engine.execution.outcomes import Outcome, collect
+from zmesh.data._engine.execution.read_ahead import BARRIER
+from zmesh.data._engine.execution.shared_calls import sharer_of, with_outcomes
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.schemas import rebatch
 
 _local = threading.local()
 FIRST_ROWS = 16  # rows that a user function gets before the size of its output is known
@@ -264,7 +266,7 @@ class BatchStep(UdfStep):
         return is_plain and self.size == blocks.PER_TABLE
 
     def _run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
-        """The tables of `map_groups` are runs of groups."""
+        """The tables of `map_groups` are runs of groups, or single groups in a stored plan."""
         if self.size != blocks.PER_TABLE:
             return super()._run(tables, task)
         record_fallback(self.name, "it calls a Python function")

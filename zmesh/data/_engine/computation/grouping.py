@@ -11,15 +11,15 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, kernels
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.batch_formats import to_rows
-from zmesh.data._engine.computation import aggregation, key_runs
-from zmesh.data._engine.conversion import categories, polars_types
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.lazy_modules import pc, pl
+from zmesh.data._engine.computation import aggregation, kernels, key_runs
+from zmesh.data._engine.computation.kernels import as_frame, as_table, columns_with_nan, reject_objects, slices
+from zmesh.data._engine.computation.queries import Query, UnsupportedError
+from zmesh.data._engine.conversion import arrow_numpy, categories, polars_types
+from zmesh.data._engine.conversion.batch_formats import to_rows
 from zmesh.data._engine.conversion.block_builder import build_column
-from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan, reject_objects, slices
-from zmesh.data._engine.lazy_modules import pc, pl
-from zmesh.data._engine.queries import Query, UnsupportedError
+from zmesh.data._engine.tables import blocks
 from zmesh.exceptions import SchemaError
 
 Reorder = Callable[[Frame, int], Frame]  # takes the groups and the number of key columns, and orders the groups

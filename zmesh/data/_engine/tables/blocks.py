@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import allocators, arrow_numpy
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.base import allocators
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.conversion import arrow_numpy
 
 CHUNKS_MAX = 16  # a column with more chunks is compacted, because each takes about 20 us to pickle
 ROW_TEXT_MAX = 200  # the maximum number of characters of a row in an error message

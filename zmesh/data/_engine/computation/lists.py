@@ -5,8 +5,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, arrow_numpy, blocks
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.computation import arithmetic
+from zmesh.data._engine.conversion import arrow_numpy
+from zmesh.data._engine.tables import blocks
 
 
 def list_item(lists: Any, index: Any) -> Any:

@@ -9,14 +9,16 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import allocators, arrow_numpy, blocks, kernels
-from zmesh.data._engine.aliases import Column, Frame, Table
-from zmesh.data._engine.conversion import polars_types
-from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan
-from zmesh.data._engine.lazy_modules import pl
-from zmesh.data._engine.pieces import SLACK, LazyTable
-from zmesh.data._engine.queries import Query, UnsupportedError
-from zmesh.data._engine.schemas import cast_column, common_type, concat_tables
+from zmesh.data._engine.base import allocators
+from zmesh.data._engine.base.aliases import Column, Frame, Table
+from zmesh.data._engine.base.lazy_modules import pl
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.computation.kernels import as_frame, as_table, columns_with_nan
+from zmesh.data._engine.computation.queries import Query, UnsupportedError
+from zmesh.data._engine.conversion import arrow_numpy, polars_types
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import SLACK, LazyTable
+from zmesh.data._engine.tables.schemas import cast_column, common_type, concat_tables
 from zmesh.exceptions import SchemaError
 
 POLARS_JOIN_TYPES = {

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from zmesh._api import functions as api
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.batch_formats import to_rows, with_structs
-from zmesh.data._engine.blocks import Objects, arrow_schema
-from zmesh.data._engine.schemas import common_type, conform, is_flat, promoted_columns, unify_schemas, widen
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.conversion.batch_formats import to_rows, with_structs
+from zmesh.data._engine.tables.blocks import Objects, arrow_schema
+from zmesh.data._engine.tables.schemas import common_type, conform, is_flat, promoted_columns, unify_schemas, widen
 from zmesh.exceptions import SchemaError
 
 SLACK = 2  # blocks and partitions are split only if they exceed their target size by this factor

@@ -6,8 +6,8 @@ from typing import Any
 import pyarrow as pa
 
 from zmesh._base.sparse_dicts import Padded, Unpadded
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.blocks import is_any_list
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.tables.blocks import is_any_list
 
 _PADDING = {b"zmesh.padding": b""}  # field metadata that marks a column that a union has added
 

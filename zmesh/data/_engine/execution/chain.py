@@ -20,15 +20,22 @@ import pyarrow as pa
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._api.failing_hosts import report_caught
-from zmesh.data._engine import allocators, blocks, kernels
-from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
+from zmesh.data._engine.base import allocators
+from zmesh.data._engine.base.aliases import Frame, SkippedRecord, Table
+from zmesh.data._engine.base.task_context import (
+    ColumnReports,
+    TaskContext,
+    collect_diagnostics,
+    column_reports,
+    last_file,
+)
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.computation.queries import Query, computed
 from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.execution.read_ahead import barriers, fenced
 from zmesh.data._engine.execution.rehearsal import Rehearsal
 from zmesh.data._engine.execution.shared_calls import store_recorded
-from zmesh.data._engine.pieces import Block, LazyTable
-from zmesh.data._engine.queries import Query, computed
-from zmesh.data._engine.steps import (
+from zmesh.data._engine.operators.steps import (
     FILTER,
     FIRST_ROWS,
     GROWTH,
@@ -36,13 +43,8 @@ from zmesh.data._engine.steps import (
     RowStep,
     Step,
 )
-from zmesh.data._engine.task_context import (
-    ColumnReports,
-    TaskContext,
-    collect_diagnostics,
-    column_reports,
-    last_file,
-)
+from zmesh.data._engine.tables import blocks
+from zmesh.data._engine.tables.pieces import Block, LazyTable
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows

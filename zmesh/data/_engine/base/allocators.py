@@ -8,8 +8,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.arrow_numpy import DTYPES
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.conversion.arrow_numpy import DTYPES
 
 SMALL_BYTES = 64 << 10  # smaller copies use the system allocator; larger aligned allocations would fragment its heap
 KEPT_BYTES = 8 << 20  # the system allocator retains freed arrays up to this size, and twice this in total

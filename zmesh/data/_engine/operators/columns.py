@@ -8,18 +8,19 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, kernels, optional_keys
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.batch_formats import to_batch
-from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.base.aliases import Frame, Table
+from zmesh.data._engine.base.lazy_modules import pl
+from zmesh.data._engine.base.task_context import TaskContext
+from zmesh.data._engine.computation import kernels
+from zmesh.data._engine.computation.grouping import aggregate_block
+from zmesh.data._engine.computation.queries import Query, UnsupportedError
+from zmesh.data._engine.computation.sorting import Order
+from zmesh.data._engine.conversion import arrow_numpy, categories
+from zmesh.data._engine.conversion.batch_formats import to_batch
 from zmesh.data._engine.conversion.block_builder import align, build_column, from_series
-from zmesh.data._engine.grouping import aggregate_block
-from zmesh.data._engine.lazy_modules import pl
-from zmesh.data._engine.pieces import Block
-from zmesh.data._engine.queries import Query, UnsupportedError
-from zmesh.data._engine.schemas import conform, unify_schemas
-from zmesh.data._engine.sorting import Order
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.tables import blocks, optional_keys
+from zmesh.data._engine.tables.pieces import Block
+from zmesh.data._engine.tables.schemas import conform, unify_schemas
 
 TYPED_ROWS_MAX = 10_000  # `schema()` reads at most this many rows to find the type of an all-null column
 

@@ -6,10 +6,13 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import optional_keys
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy
-from zmesh.data._engine.blocks import (
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.base.lazy_modules import pc
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.batch_formats import column_to_cells, column_to_numpy
+from zmesh.data._engine.conversion.block_builder import object_column, ragged_column
+from zmesh.data._engine.tables import optional_keys
+from zmesh.data._engine.tables.blocks import (
     PER_TABLE,
     Dicts,
     Objects,
@@ -23,9 +26,6 @@ from zmesh.data._engine.blocks import (
     tensor_value_type,
     without_metadata,
 )
-from zmesh.data._engine.conversion import categories
-from zmesh.data._engine.conversion.block_builder import object_column, ragged_column
-from zmesh.data._engine.lazy_modules import pc
 from zmesh.exceptions import SchemaError
 
 # The exact totals of `aggregate_block` are decimals. If another block has floats, the result is rounded in any case.

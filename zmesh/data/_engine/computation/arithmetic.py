@@ -21,11 +21,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks
+from zmesh.data._engine.base.lazy_modules import pc
 from zmesh.data._engine.computation import decimals
-from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion import arrow_numpy, categories
 from zmesh.data._engine.conversion.block_builder import build_column
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.tables import blocks
 
 QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wide for Arrow's own rule
 SLICE_ROWS = 1 << 15  # 256-bit arithmetic processes this many rows at a time

@@ -16,13 +16,12 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, kernels, temporal
-from zmesh.data._engine.blocks import EXACT_MAX
-from zmesh.data._engine.computation import aggregation, predicates
+from zmesh.data._engine.base.lazy_modules import pc, pl
+from zmesh.data._engine.computation import aggregation, arithmetic, kernels, predicates, temporal
 from zmesh.data._engine.computation.decimals import scale_of
+from zmesh.data._engine.computation.queries import Query, UnsupportedError
 from zmesh.data._engine.conversion.polars_types import is_native, is_plain_name
-from zmesh.data._engine.lazy_modules import pc, pl
-from zmesh.data._engine.queries import Query, UnsupportedError
+from zmesh.data._engine.tables.blocks import EXACT_MAX
 from zmesh.data.expressions import Expr, _add, _choose, _column, _fold, _identity, _on_values
 from zmesh.exceptions import SchemaError
 

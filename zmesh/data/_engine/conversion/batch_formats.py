@@ -10,9 +10,10 @@ from zmesh import stored
 from zmesh._api import internal
 from zmesh._base.extras import require
 from zmesh._base.sparse_dicts import Padded
-from zmesh.data._engine import arrow_numpy, optional_keys
-from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.blocks import (
+from zmesh.data._engine.base.aliases import Table
+from zmesh.data._engine.conversion import arrow_numpy, categories
+from zmesh.data._engine.tables import optional_keys
+from zmesh.data._engine.tables.blocks import (
     EXACT_MAX,
     Dicts,
     NestedList,
@@ -23,7 +24,6 @@ from zmesh.data._engine.blocks import (
     is_tensor_or_object,
     single_chunk,
 )
-from zmesh.data._engine.conversion import categories
 
 BATCH_FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
 BLOCK_FORMAT = "block"  # internal: the table in the engine's own representation

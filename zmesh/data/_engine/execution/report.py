@@ -9,9 +9,9 @@ from typing import Any
 from zmesh._base.log import warn
 from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
-from zmesh.data._engine.aliases import SkippedRecord
-from zmesh.data._engine.chain import TaskResult
-from zmesh.data._engine.task_context import SKIPPED_MAX, WARNINGS_MAX, collect_diagnostics
+from zmesh.data._engine.base.aliases import SkippedRecord
+from zmesh.data._engine.base.task_context import SKIPPED_MAX, WARNINGS_MAX, collect_diagnostics
+from zmesh.data._engine.execution.chain import TaskResult
 from zmesh.util.metrics import Gauge
 
 REFRESH_INTERVAL_S = 1.0  # seconds between updates of the status line and dashboard; shorter runs are not shown
