@@ -12,10 +12,7 @@ import click
 
 from zmesh import lifecycle, pools
 from zmesh._api import internal
-from zmesh._api.cluster import host_name
 from zmesh._options.limits import SHARE_VARIABLE
-from zmesh._version import __version__
-from zmesh._wire.versions import lists_packages
 from zmesh.exceptions import MeshError
 from zmesh.watch._ids import display_names
 
@@ -89,10 +86,6 @@ def _check_mesh(node: str) -> list[Check]:
     advice = "correct this on that host; the node then gets work again by itself"
     troubled = [member for member in members if member.get("problem")]
     checks += [_check("work", "warning", f"{_title(one)}: {one['problem']}", advice) for one in troubled]
-    versions = sorted({__version__, *(member["version"] for member in members if member["state"] != "dead")})
-    if len(versions) > 1:
-        found = f"this command and the members use different zmesh versions: {', '.join(versions)}"
-        checks.append(_check("versions", "warning", found, "install one version everywhere, and restart the nodes"))
     if pythons := describe_pythons(members):
         found = f"members with different minor versions cannot share tasks, actors or jobs: {pythons}"
         checks.append(_check("python", "warning", found, "start all nodes with one minor version of Python"))
@@ -105,7 +98,7 @@ def _check_sharing(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) 
     hosts: dict[tuple[str, ...], list[str]] = {}
     for member, reply in replies:
         if reply and member.get("total"):
-            hosts.setdefault(tuple(reply.get("mounts", ())), []).append(host_name(member))
+            hosts.setdefault(tuple(reply.get("mounts", ())), []).append(member["host"])
     checks = []
     for found, names in hosts.items():
         text, is_full = internal.describe_mounts(found)
@@ -117,10 +110,10 @@ def _check_sharing(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) 
 def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) -> list[Check]:
     """Compare the distributions of this command and of the members that can run tasks."""
     answers = [(member, reply) for member, reply in replies if reply and member.get("total")]
-    names = display_names([(member["name"], host_name(member), member["address"]) for member, _ in answers])
+    names = display_names([(member["name"], member["host"], member["address"]) for member, _ in answers])
     workers = [(name, reply) for name, (_, reply) in zip(names, answers, strict=True)]
     installed = {"this command": internal.installed_versions()}
-    installed |= {host: reply["packages"] for host, reply in workers if lists_packages(reply)}
+    installed |= {host: reply["packages"] for host, reply in workers}
     differing: list[str] = []
     missing: dict[tuple[str, ...], list[str]] = {}  # the distributions, by the places that lack them
     for name in sorted({name for versions in installed.values() for name in versions} - {"zmesh"}):
@@ -134,8 +127,6 @@ def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]])
     advice = "tasks that import these may give other results on each host: install the same versions everywhere, for "
     advice += "example with `zmesh up --hosts HOSTS --install`"
     notes = [f"not installed for {', '.join(at)}: {', '.join(names)}" for at, names in missing.items()]
-    if older := [host for host, reply in workers if not lists_packages(reply)]:
-        notes.append(f"not listed by the earlier zmesh of {', '.join(older)}")
     checks = [_check("packages", "warning", "\n".join(differing), advice)] if differing else []
     checks += _check_conda(workers)
     return checks + ([_check("packages", "ok", "\n".join(notes))] if notes else [])

@@ -20,7 +20,7 @@ def leftovers(name: str, remove: bool) -> None:
     Such files are too large, belong to a program that was killed or is still running, or are in a working_dir. They are
     never deleted automatically. Each line has a file's size and HOST:PATH. Without a node, only this host is searched.
 
-    With --remove, the lines name the files that were deleted. Hosts that run a release before 0.5.0 keep theirs.
+    With --remove, the lines name the files that were deleted.
 
     Exits with 1 if a host could not be searched.
     """
@@ -47,10 +47,7 @@ def leftovers(name: str, remove: bool) -> None:
             click.echo(plain(f"{size(nbytes):>9}  {host}:{path}"))
     if kept:
         hosts = ", ".join(sorted({host for host, _ in kept}))
-        click.echo(
-            plain(f"zmesh: files stay on {hosts}: they are in use or protected, or that host runs an earlier release"),
-            err=True,
-        )
+        click.echo(plain(f"zmesh: files stay on {hosts}: they are in use or protected"), err=True)
     elif rows and remove:
         click.echo(f"removed {size(sum(nbytes for _, _, nbytes in rows))}", err=True)
     elif rows:

@@ -9,7 +9,6 @@ from typing import Any
 import click
 
 from zmesh._base.escaping import escape_unprintable
-from zmesh._version import __version__
 
 from .formatting import size
 from .options import JSON, NODE
@@ -46,9 +45,6 @@ def describe(name: str, report: dict[str, Any]) -> str:
     members = with_host_names(_current_members(report.get("members") or []))
     address = next((f"  address {one['address']}" for one in members if one["node"] == report["node"]), "")
     lines = [f"node {name}  id {report['node']}  pid {report['pid']}{address}"]
-    versions = sorted({one["version"] for one in members if one["state"] != "dead"})
-    if set(versions) - {__version__}:
-        lines.append(f"  {'zmesh':10} {', '.join(versions)} (this command: {__version__})")
     if pythons := describe_pythons(members):
         lines.append(f"  {'Python':10} {pythons}: different minor versions share no work")
     return "\n".join([*lines, *_resource_lines(report), *_work_lines(report), *_member_lines(report, members)])
@@ -120,14 +116,11 @@ def _member_lines(report: dict[str, Any], members: list[dict[str, Any]]) -> list
 
 def with_host_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the members as HOST, or NAME@HOST if the node has a name. If all are on this host, nothing changes."""
-    from zmesh._api.cluster import host_name, host_of
-
-    # A node of an earlier release has its address in place of a host name.
-    named = [one for one in members if host_name(one) != host_of(one["address"])]
-    if {one["host"] for one in named} <= {os.uname().nodename}:
+    if {one["host"] for one in members} <= {os.uname().nodename}:
         return members
-    names = {one["node"]: f"{one['name']}@{one['host']}".removeprefix("default@").removeprefix("@") for one in named}
-    return [member | {"name": names.get(member["node"], member["name"])} for member in members]
+    return [
+        one | {"name": f"{one['name']}@{one['host']}".removeprefix("default@").removeprefix("@")} for one in members
+    ]
 
 
 def describe_pythons(members: list[dict[str, Any]]) -> str:

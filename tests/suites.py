@@ -135,7 +135,7 @@ SAMPLES = {
         "tests/mesh/integrations/test_joblib.py::",
         "tests/options/test_catalog.py::",
         "tests/releases/test_memo_keys.py::test_the_results_of_0_5_0_are_found",
-        "tests/releases/test_upgrades.py::test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs[0682cdef-0.4.0-c",
+        "tests/releases/test_versions.py::",
         "tests/rl/test_bad_inputs.py::",
         "tests/serve/test_clients.py::",
         "tests/serve/test_handles.py::",

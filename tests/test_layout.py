@@ -8,8 +8,6 @@ import re
 import subprocess
 import sys
 
-import pytest
-
 import zmesh
 from zmesh._wire.messages import MESSAGES
 
@@ -248,7 +246,7 @@ def test_imports_follow_the_ranks():
 
 def test_the_package_of_project_files_is_used_through_its_interface():
     package = "zmesh._runtime.files"
-    roles = "cache driver host_tasks jobs missing node old_hosts sender tasks worker"
+    roles = "cache driver host_tasks jobs missing node sender tasks worker"
     used = {
         name for module in FILES if not within(module, package) for name in imports(module) if within(name, package)
     }
@@ -311,34 +309,6 @@ def test_there_are_no_import_cycles_except_the_known_ones():
             for name in names:
                 graph[f"zmesh.{module}"].remove(f"zmesh.{name}")
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
-
-
-def version_tests(tree):
-    """Return the lines that compare a version of zmesh with another, or draw conclusions from a rank's protocol."""
-    release = re.compile(r"__version__|'0\.\d+\.[\w.]*'|\['version'\]|\.get\('version'|'protocol'")
-    return [
-        node.lineno
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Compare) or getattr(getattr(node, "func", None), "attr", "") == "startswith"
-        if release.search(ast.unparse(node))
-    ]
-
-
-@pytest.mark.parametrize(
-    "line", ['node["version"].startswith(OLD)', 'its == "0.3.0"', "its != __version__", '"protocol" in info']
-)
-def test_a_version_test_is_recognized(line):
-    assert version_tests(ast.parse(line)) == [1]
-
-
-def test_only_the_table_of_capabilities_tests_versions():
-    """Other code asks `zmesh._wire.versions.supports`."""
-    exempt = (
-        "zmesh._wire.versions",
-        "zmesh._options.uv_projects",  # the versions of other packages
-    )
-    modules = [module for module in FILES if not is_allowed(module, (*exempt, "tests"))]
-    assert [f"{module}:{line}" for module in modules for line in version_tests(tree_of(module))] == []
 
 
 def test_every_module_of_the_data_engine_is_in_a_folder():

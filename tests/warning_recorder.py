@@ -28,7 +28,7 @@ def record_warnings(log, directory):
                 pass  # the test has used up the file descriptors, or pytest has exited
         self.__getattr__("warning")(text, *arguments, **options)
 
-    if hasattr(log, "warn"):  # earlier releases lack it
+    if hasattr(log, "warn"):  # the first releases, which write stored data in tests, lack it
         log.Log.warning = warning
 
 

@@ -336,7 +336,7 @@ class RemoteProtocolError(MeshError):
 
 
 class UnknownWordError(RemoteProtocolError):
-    """A message has an unknown type; a newer version of zmesh may have sent it."""
+    """A message has an unknown type."""
 
 
 # Bugs in zmesh.

@@ -83,6 +83,7 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
     Raises:
         AlreadyRunningError: A node of this name is running with different settings, which the message lists.
         ConfigError: A setting is invalid.
+        MeshError: A node of this name is running with another version of zmesh.
         NotRunningError: A node of this name exists but does not respond.
     """
     from zmesh._runtime.host import processes, rundir
@@ -100,13 +101,13 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
                 if time.monotonic() >= deadline:
                     raise
                 time.sleep(0.02)
-    had = record.get("settings")  # the first release does not record them
+    rundir.check_version(record, "this command")
+    had = record["settings"]
     # Only settings that were given must agree. A host or port may also agree with what the node chose by itself.
     asked = {
         key: value for key, value in processes.resolved(settings).items() if value not in (None, [], (), {}, "none")
     }
     asked = json.loads(json.dumps(asked))
-    had = had or asked | {key: record[key] for key in ("host", "port")}
     differs = {key: value for key, value in asked.items() if value not in (had.get(key), record.get(key))}
     if differs:
         wrong = "; ".join(f"{key} is {had.get(key)!r}, not {value!r}" for key, value in sorted(differs.items()))
@@ -115,7 +116,7 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
     from zmesh._runtime.connect import connect
 
     try:
-        connect.observe(name, any_release=True).shutdown()
+        connect.observe(name).shutdown()
     except NotRunningError:
         if rundir.find(name) is not None:
             raise
@@ -157,10 +158,10 @@ def _resume_jobs(record: dict[str, Any]) -> str:
 
 
 def _described(name: str, record: dict[str, Any], *, new: bool) -> RunningNode:
-    from zmesh._runtime.host import machine, rundir
+    from zmesh._runtime.host import machine
 
     address = machine.format_address(record["host"], record["port"])
-    warning = rundir.mismatch(record, "this command") or record.get("warning", "")
+    warning = record.get("warning", "")
     return RunningNode(name, record["node"], record["pid"], address, warning, new, record.get("dashboard", ""))
 
 
@@ -245,7 +246,7 @@ def status(name: str) -> dict[str, Any]:
     """
     from zmesh._runtime.connect import connect
 
-    session = connect.observe(name, any_release=True)
+    session = connect.observe(name)
     try:
         return session.status()
     finally:
@@ -312,7 +313,7 @@ def ask_all(name: str, timeout: float) -> list[tuple[dict[str, Any], dict[str, A
 
     Returns:
         One pair per member: its row in the node's status, and its own status or None if it did not respond.
-        From zmesh 0.4 on, that status also has the key `packages`: the version of each distribution by name.
+        That status also has the key `packages`: the version of each distribution by name.
 
     Raises:
         NotRunningError: No node of this name is running.

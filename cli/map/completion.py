@@ -15,14 +15,13 @@ def members(ctx: "Context", parameter: "Parameter", incomplete: str) -> "list[Co
     from click.shell_completion import CompletionItem
 
     from zmesh import lifecycle
-    from zmesh._api.cluster import host_name
     from zmesh.watch._ids import display_names
 
     before, comma, last = incomplete.rpartition(",")
     with contextlib.suppress(Exception):
         all_members = lifecycle.status("default")["members"]
         alive = [member for member in all_members if member["state"] == "alive"]
-        names = display_names([(one["name"], host_name(one), one["address"]) for one in alive])
+        names = display_names([(one["name"], one["host"], one["address"]) for one in alive])
         return [CompletionItem(f"{before}{comma}{name}") for name in names if name.startswith(last)]
     return []
 

@@ -6,7 +6,7 @@ import itertools
 import os
 import pathlib
 import stat
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import zmesh
@@ -47,42 +47,47 @@ class Host(NamedTuple):
         return f"{path} is older than here" if is_older else ""
 
 
-def _survey_task(
-    directory: str, existing: str, before: stamps.Stamp, paths: Sequence[str], sent: frozenset[str]
-) -> Callable[[], tuple[Any, ...]]:
-    """Return what each node runs for `survey`. `before` is the stamp of `existing`, the directory or an ancestor."""
-    is_live, live, read_stamp = shares.is_shared(directory), shares.directories(), stamps.read
-    locate = shares.locate if is_live else str  # earlier releases lack it, but are then left out
-    names = variables.portable()  # the values stay here, since a host may be left out
+def _watched_files(directory: str, sent: frozenset[str], live: Collection[str]) -> Iterator[str]:
+    for folder, folders, files in os.walk(directory):
+        yield from (os.path.join(folder, name) for name in files if name[0] != "." and name not in sent)
+        visible = (name for name in folders if not name.startswith((".", "__pycache__")))
+        folders[:] = [name for name in visible if os.path.join(folder, name) not in live]
 
-    # These functions are pickled by value, so that nodes of earlier releases can run them.
-    def visible_files() -> Iterator[str]:
-        for folder, folders, files in os.walk(directory):
-            yield from (os.path.join(folder, name) for name in files if name[0] != "." and name not in sent)
-            visible = (name for name in folders if not name.startswith((".", "__pycache__")))
-            folders[:] = [name for name in visible if os.path.join(folder, name) not in live]
 
-    def look() -> tuple[Any, ...]:
-        ancestor, changed_ns, files = (here := locate(directory)), 0, {}
-        with contextlib.suppress(OSError), os.scandir(here) as entries:
-            changed_ns = int(is_live or any(entries))
-        own = read_stamp(existing)
-        for path in itertools.islice(visible_files(), 0 if is_live or own == before else WATCHED_MAX):
+class _Survey(NamedTuple):
+    """What each node is asked by `survey`."""
+
+    directory: str
+    before: stamps.Stamp  # of the directory, or of its nearest ancestor that exists
+    paths: Sequence[str]
+    sent: frozenset[str]
+    is_live: bool
+    live: Collection[str]  # the shared directories
+    names: frozenset[bytes]  # of variables, whose values stay here, since a host may be left out
+
+
+def _look(asked: _Survey) -> tuple[Any, ...]:
+    directory, is_live = asked.directory, asked.is_live
+    here = shares.locate(directory) if is_live else directory
+    ancestor, changed_ns, files = here, 0, {}
+    with contextlib.suppress(OSError), os.scandir(here) as entries:
+        changed_ns = int(is_live or any(entries))
+    own = stamps.read(asked.before[0])
+    if not is_live and own != asked.before:
+        for path in itertools.islice(_watched_files(directory, asked.sent, asked.live), WATCHED_MAX):
             with contextlib.suppress(OSError):
                 changed_ns = max(changed_ns, os.lstat(path).st_ctime_ns)
-        while not os.path.lexists(ancestor):
-            ancestor = os.path.dirname(ancestor)
-        access = os.X_OK if ancestor == here else os.X_OK | os.W_OK
-        is_usable = os.path.isdir(ancestor) and os.access(ancestor, access)
-        problem = "" if is_usable else f"the directory {directory} cannot be created or entered"
-        for path in paths:
-            with contextlib.suppress(OSError):
-                status = os.stat(os.path.join(here, path))
-                files[path] = status.st_size, status.st_mtime_ns
-        digests = {name: hashlib.sha256(value).digest() for name, value in os.environb.items() if name in names}
-        return os.uname().nodename, own, problem, changed_ns, digests, files
-
-    return look
+    while not os.path.lexists(ancestor):
+        ancestor = os.path.dirname(ancestor)
+    access = os.X_OK if ancestor == here else os.X_OK | os.W_OK
+    is_usable = os.path.isdir(ancestor) and os.access(ancestor, access)
+    problem = "" if is_usable else f"the directory {directory} cannot be created or entered"
+    for path in asked.paths:
+        with contextlib.suppress(OSError):
+            status = os.stat(os.path.join(here, path))
+            files[path] = status.st_size, status.st_mtime_ns
+    digests = {name: hashlib.sha256(value).digest() for name, value in os.environb.items() if name in asked.names}
+    return os.uname().nodename, own, problem, changed_ns, digests, files
 
 
 def survey(
@@ -96,9 +101,9 @@ def survey(
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
     is_live, before = shares.is_shared(directory), stamps.stamp(existing)
-    look = _survey_task(directory, existing, before, paths, sent)
-    task = zmesh.remote(num_cpus=0, max_retries=0, name="zmesh map")(look)
-    refs = [pinned(task, node["NodeID"]).remote() for node in nodes]
+    asked = _Survey(directory, before, paths, sent, is_live, shares.directories(), variables.portable())
+    task = zmesh.remote(num_cpus=0, max_retries=0, name="zmesh map")(_look)
+    refs = [pinned(task, node["NodeID"]).remote(asked) for node in nodes]
     ready = zmesh.wait(refs, num_returns=len(refs), timeout=SURVEY_TIMEOUT_S)[0] if refs else []
     after = stamps.read(existing)
     hosts = {}

@@ -11,7 +11,6 @@ import functools
 import itertools
 import os
 import sys
-import types
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -143,8 +142,7 @@ class Submitter:
             # A host with other files may be set up differently, so it gets no more than the command asks for.
             is_shared = self._selection.is_shared
             job_env.defaults = variables.portable() if is_shared else variables.mentioned(self._command_line)
-            # Earlier releases ignore `defaults`, so carry those that no node has a value for.
-            job_env.carried = requested | (job_env.defaults - self._selection.own_variables if is_shared else set())
+            job_env.carried = requested
             self._admitted = admitted
             self._function = self._job_function()
         has_own = self._selection.own_variables - requested
@@ -306,11 +304,7 @@ def job_function(job_env: JobEnvironment, command: str, *, live: bool, nodes: fr
     # Use module-level functions, which workers import by name. Pickling a closure would delay the first job.
     work: Any = functools.partial(worker.stream if live else worker.run, job_env)
     if nodes is not None:
-        guard: Any = worker.run_if_admitted
-        if connection.auto_init().environments.may_use_other_hosts:
-            # A copy is pickled by value, so that a new node of an earlier release has it too.
-            guard = types.FunctionType(guard.__code__, guard.__globals__)
-        work = functools.partial(guard, nodes, work)
+        work = functools.partial(worker.run_if_admitted, nodes, work)
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."
     return zmesh.remote(work).options(max_retries=0, name=name or "job")

@@ -297,7 +297,7 @@ def test_resume_reports_arguments_that_it_repeats_in_other_groups(tmp_path, argu
 
 
 def test_resume_runs_the_jobs_that_have_no_result_of_their_own(tmp_path: Path) -> None:
-    """All releases log these with the host "?". A job whose worker was killed has failed, like any killed job."""
+    """These are logged with the host "?". A job whose worker was killed has failed, like any killed job."""
     ends = {"lost": "? -1 9", "unplaced": "? 1 0", "killed": "? 0 9", "late": "b -1 15", "rerun": "? -1 9"}
     rows = [(number, name, *end.split()) for number, (name, end) in enumerate(ends.items(), 1)]
     rows.append((5, "rerun", ":", 0, 0))

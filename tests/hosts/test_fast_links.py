@@ -1,13 +1,9 @@
 """Arrays take the AES-GCM connection where both nodes and the firewall allow it, and otherwise CURVE."""
 
-import pathlib
-
 import pytest
 
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
-from tests.releases.history import extract_release
-from tests.releases.host import SHARE_A_MESH
 
 pytest.importorskip("cryptography", reason="in the extra `lab`")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
@@ -31,17 +27,15 @@ FIREWALL = (
 )
 
 
-@pytest.mark.parametrize("obstacle", ["none", "firewall", *SHARE_A_MESH])
+@pytest.mark.parametrize("obstacle", ["none", "firewall"])
 def test_arrays_arrive_intact_and_once(obstacle):
     with Cluster(3) as cluster:
-        hosts, variables = cluster.hosts, {}
-        if obstacle in SHARE_A_MESH:
-            variables["PYTHONPATH"] = str(extract_release(obstacle, pathlib.Path(hosts.config_home, "release")))
+        hosts = cluster.hosts
         for host in (0, 1) if obstacle == "firewall" else ():
             hosts.run(host, ["nft", FIREWALL]).check_returncode()
         cluster.up(0, None, "--resources", '{"h0": 1}')
         options = ["--host", hosts.address(1), "--join", hosts.address(0), "--resources", '{"h1": 1}']
-        hosts.run(1, [ZMESH, "up", "--num-cpus", "1", *options], env=variables, cwd="/").check_returncode()
+        hosts.run(1, [ZMESH, "up", "--num-cpus", "1", *options], cwd="/").check_returncode()
         cluster.await_members(0, 2)
         for host, address in (0, "auto"), (2, f"{hosts.address(0)}:27700"):
             assert cluster.ask(host, f"ADDRESS = {address!r}{BOTH_WAYS}") == 8

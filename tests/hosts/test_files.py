@@ -14,8 +14,6 @@ import pytest
 
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
-from tests.releases.history import extract_release
-from tests.releases.host import SHARE_A_MESH
 from tests.runtime.files.test_returning import tree, write
 from tests.until import until
 
@@ -736,34 +734,6 @@ def test_a_host_that_is_gone_does_not_hang_the_exit_and_is_named(fault):
         assert project.files() == {"of-1": "task"}
         copy = err.partition(" in host-2:")[2].partition(",")[0]
         assert tree(copy)["of-2"] == "task", err
-
-
-@pytest.mark.parametrize("commit", SHARE_A_MESH)
-@pytest.mark.expects_warnings("files.old_host")
-def test_files_on_a_host_of_an_earlier_release_are_named_and_those_of_its_programs_are_kept(commit):
-    with Cluster(3) as cluster:
-        hosts = cluster.hosts
-        earlier = {"PYTHONPATH": str(extract_release(commit, pathlib.Path(hosts.config_home, "release")))}
-        cluster.up(0, None, "--num-cpus", "0")
-        cluster.up(1, 0, "--resources", '{"h1": 1}')
-        options = ["--host", hosts.address(2), "--join", hosts.address(0), "--resources", '{"h2": 1}']
-        assert hosts.run(2, [ZMESH, "up", "--num-cpus", "1", *options], env=earlier, cwd="/").returncode == 0
-        for host in range(3):
-            cluster.await_members(host, 3)
-        project = Project(cluster)
-        err = project.run("zmesh.get(on(2, lambda: (save('old'), zmesh.get(on(1, save).remote('nested')))).remote())")
-        if SHARE_A_MESH[commit] >= "0.4.0":
-            assert (project.files(), err) == ({"nested": "task", "old": "task"}, "")
-            assert project.run(SCRATCH.replace("on(1", "on(2") + "shutil.rmtree('scratch')") == ""
-            project = Project(cluster, host=2)
-            project.run("zmesh.get(on(1, save).remote('new'))", env=earlier)
-            assert project.files() == {"new": "task"}
-            return
-        assert project.files() == {"nested": "task"}
-        assert f"host-2 runs zmesh {SHARE_A_MESH[commit]}" in err
-        assert Project(cluster, host=2).run("zmesh.get(on(1, save).remote('new'))", env=earlier) == ""
-        found = leftovers(cluster, f"{hosts.address(2)}, host-0, host-1")  # an earlier release reports no name
-        assert {name: host for name, (host, _) in found.items()} == {"old": "host-2", "new": "host-1"}
 
 
 CREATE_DATABASE = """

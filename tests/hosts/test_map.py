@@ -11,8 +11,6 @@ import pytest
 
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
-from tests.releases.history import extract_release
-from tests.releases.host import SHARE_A_MESH
 from tests.until import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
@@ -38,11 +36,9 @@ FROM_A_CLIENT = ("inputs", "blocks of a file", "edits", "moves", "resources")
 _serial = itertools.count()
 
 
-def join(cluster, host, release):
-    """Start a node of a release, or else of this one, that has a variable of its own."""
+def join(cluster, host):
+    """Start a node that has a variable of its own."""
     hosts, env = cluster.hosts, {"TOOLS": "/usr"}
-    if release:
-        env["PYTHONPATH"] = str(extract_release(release, Path(hosts.config_home, f"release-{host}")))
     main = "from zmesh_cli.main import main; main(prog_name='zmesh')"
     options = ["--host", hosts.address(host), "--join", hosts.address(0), "--num-cpus", "1"]
     done = hosts.run(host, [sys.executable, "-c", main, "up", *options], env=env, cwd="/")
@@ -50,12 +46,12 @@ def join(cluster, host, release):
 
 
 @contextlib.contextmanager
-def started(release=None):
-    """Hosts 0 to 2 are members, and hosts 1 and 2 run the given release. Host 3 has no node."""
+def started():
+    """Hosts 0 to 2 are members. Host 3 has no node."""
     with Cluster(4) as cluster:
         cluster.up(0)
         for host in (1, 2):
-            join(cluster, host, release)
+            join(cluster, host)
         cluster.await_members(0, 3)
         yield cluster
 
@@ -105,16 +101,6 @@ def test_output_and_files_equal_those_on_one_host(lab, name):
     expected = results(Project(lab, MEMBER, "local"), LINES[name])
     for host in (MEMBER, CLIENT) if name in FROM_A_CLIENT else (MEMBER,):
         assert results(Project(lab, host), LINES[name]) == expected, host
-
-
-@pytest.mark.parametrize("release", SHARE_A_MESH)
-@pytest.mark.expects_warnings("map.host_left_out")
-def test_nodes_of_earlier_releases_are_left_out_or_get_the_variables(release):
-    with started(release) as lab:
-        line = " && ".join(LINES[name] for name in ("inputs", "unnamed outputs"))
-        assert results(Project(lab, MEMBER), line) == results(Project(lab, MEMBER, "local"), line)
-        line = f"cd {lab.hosts.config_home}; OUT=/new zmesh map --on {lab.hosts.address(2)} 'echo $OUT' ::: x"
-        assert Project(lab, CLIENT).run(line).stdout == "/new x\n"
 
 
 @pytest.mark.expects_warnings("map.host_left_out")
@@ -342,9 +328,8 @@ finally:
     assert lab.ask(MEMBER, code) == ["the node did not respond within 0.1 s"]
 
 
-@pytest.mark.parametrize("release", [None, *SHARE_A_MESH])
 @pytest.mark.expects_warnings("map.host_left_out")
-def test_a_host_that_joins_during_a_run_is_checked_too(release):
+def test_a_host_that_joins_during_a_run_is_checked_too():
     with Cluster(2) as cluster:
         cluster.up(0)
         project = Project(cluster, MEMBER)
@@ -353,7 +338,7 @@ def test_a_host_that_joins_during_a_run_is_checked_too(release):
             0, ["bash", "-c", line], env=project.env, cwd=project.path, stdout=subprocess.PIPE, text=True
         )
         until(lambda: "work/began" in project.files())
-        join(cluster, 1, release)
+        join(cluster, 1)
         until(lambda: b"leaving out host-1" in project.files()["work/err"][1])
         project.run("touch go")
         assert run.communicate(timeout=60)[0].split() == list("123456")

@@ -9,8 +9,6 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-# {commit: version} of the releases with this protocol
-SHARE_A_MESH = {"7d573ba2": "0.2.0", "c5f72b68": "0.3.0", "0682cdef": "0.4.0"}
 CURRENT = ""  # stands for the directory of this release, which is installed
 
 
@@ -45,8 +43,8 @@ class Host:
         assert done.returncode == 0, done.stderr
         return re.search(r"address (\S+:\d+)", done.stdout)[1]
 
-    def status(self, name):
-        done = self.zmesh(CURRENT, "status", "--node", name, "--json")
+    def status(self, name, release=CURRENT):
+        done = self.zmesh(release, "status", "--node", name, "--json")
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 

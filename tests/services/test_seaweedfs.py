@@ -10,7 +10,6 @@ import zmesh
 from tests import s3
 from tests.laptop import PLACES, Project
 from tests.ports import free_ports
-from tests.releases.history import extract_release
 from tests.until import until
 from zmesh import data
 from zmesh.util.checkpoint import Store
@@ -200,14 +199,9 @@ def project_with_tunnel(server, tmp_path, monkeypatch, **variables):
     return Project(tmp_path, "laptop", "tunnel", **variables)
 
 
-@pytest.mark.parametrize("release", ["0682cdef", ""])
-def test_hosts_reach_the_server_at_their_own_address(server, tmp_path, monkeypatch, release):
-    uses, variables = ["write", "read", "s3a", "delta", "checkpoint", "memo", "nested", "detached"], {}
-    if release:
-        uses.remove("read")  # its tasks tried the tunnel
-        variables["PYTHONPATH"] = str(extract_release(release, tmp_path / "release"))
-        monkeypatch.setenv("PYTHONPATH", variables["PYTHONPATH"])
-    project = project_with_tunnel(server, tmp_path, monkeypatch, **variables)
+def test_hosts_reach_the_server_at_their_own_address(server, tmp_path, monkeypatch):
+    uses = ["write", "read", "s3a", "delta", "checkpoint", "memo", "nested", "detached"]
+    project = project_with_tunnel(server, tmp_path, monkeypatch)
     url = f"s3://{s3.BUCKET}/{uuid.uuid4().hex}"
     for _ in range(2):
         assert project.run(TUNNELLED, url, {}, *uses).stdout.splitlines() == [f"{use} 6" for use in uses]

@@ -15,7 +15,9 @@ from zmesh._core.members.limits import GossipLimits
 from zmesh._core.members.member_table import BaseTable
 from zmesh._core.members.membership import Membership
 from zmesh._core.timers import Timers
-from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, GOSSIP_MAJOR, GUEST_ADDRESS, Row
+from zmesh._version import __version__
+from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, GUEST_ADDRESS, Row
+from zmesh._wire.versions import PROTOCOL
 
 CLUSTER = b"cluster!"
 OVERHEAD_BYTES = 101  # ZMTP, CURVE, TCP, IP and Ethernet around one frame
@@ -134,7 +136,7 @@ class Mesh:
         names = names or [self.rng.randbytes(8) for _ in range(size)]
         for index, name in enumerate(names):
             address = (f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}", 27700)
-            meta = {"total": {"CPU": 10000}, "major": GOSSIP_MAJOR, "minor": 0}
+            meta = {"total": {"CPU": 10000}, "major": PROTOCOL, "version": __version__}
             rows.append(Row(name, 0, ALIVE, f"n{index}", *address, meta))
         base = BaseTable(rows)
         for index, row in enumerate(rows):

@@ -4,11 +4,10 @@ import pytest
 
 from tests.sim.failing_hosts import Mesh
 from tests.sim.programs import program
-from tests.sim.simulator import NODE, Simulation, node_id
-from zmesh._core.object_values import LAYOUT
-from zmesh._core.records import Entry, Inputs, Siblings
+from tests.sim.simulator import NODE, node_id
+from zmesh._core.records import Siblings
 from zmesh._core.shapes import BUNDLE
-from zmesh._core.tasks import host_failures, thief
+from zmesh._core.tasks import host_failures
 from zmesh._wire import messages as m
 
 SEEDS = range(6)
@@ -204,16 +203,3 @@ def test_an_actor_that_crashes_twice_moves_to_another_host():
         hosts.append(handle.actor.peer[:8])
         mesh.kill(mesh.processes[handle.actor.peer])
     assert (hosts, mesh.problems()) == ([NODE, NODE, OTHER], [])
-
-
-@pytest.mark.parametrize("host", ["local", "remote", "old"])
-def test_a_call_with_a_repeated_argument_that_raises_is_sent_again_only_by_an_old_worker(host, monkeypatch):
-    if host == "old":
-        monkeypatch.setattr(thief, "Steal", lambda *fields, **_: m.Steal(*fields))
-    sim = Simulation(0, hosts=3, guest=host != "local")
-    driver = sim.driver("d")
-    sim.run(0.1)
-    layout = Inputs([Entry(0, 0, m.INLINE, LAYOUT)])
-    task = sim.submit(driver, sim.spec(driver, max_retries=0), program("raise"), layout)
-    sim.run_until(lambda: task.status == m.FAILED, 20)
-    assert len(sim.starts) == (2 if host == "old" else 1)

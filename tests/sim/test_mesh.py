@@ -13,7 +13,6 @@ from zmesh._wire.gossip import (
     ALIVE,
     DEAD,
     GOSSIP_CODEC,
-    GOSSIP_MAJOR,
     INC_MAX,
     ROW,
     SUSPECT,
@@ -505,13 +504,13 @@ def test_malformed_gossip_is_dropped() -> None:
     assert not mesh.false_deaths()
 
 
-def test_joining_node_is_rejected_for_a_major_version_mismatch_but_not_for_a_minor_one() -> None:
+def test_joining_node_is_rejected_if_its_version_differs() -> None:
     mesh = ready(22, 2)
     newer = mesh.add([mesh.nodes[0]])
     assert newer.joined is None
     newer.effects.clear()
     *row, meta = newer.core.me.packed()
-    join = Join(CLUSTER, newer.name, [*row, meta | {"version": "9.0"}], major=GOSSIP_MAJOR + 1)
+    join = Join(CLUSTER, newer.name, [*row, meta | {"version": "9.0"}])
     mesh.nodes[0].core.receive(newer.name, received(join), mesh.now)
     (tell,) = [e for e in mesh.nodes[0].effects if type(e).__name__ == "SendGossip"]
     mesh.nodes[0].effects.clear()
@@ -519,8 +518,6 @@ def test_joining_node_is_rejected_for_a_major_version_mismatch_but_not_for_a_min
     mesh.carry_out_all(newer)
     assert newer.joined is False
     assert f"this host runs zmesh 9.0 and the mesh runs zmesh {__version__}" in newer.refused
-    minor = mesh.add([mesh.nodes[0]], minor=7)
-    mesh.until(lambda: minor.joined is True, 5)
 
 
 @pytest.mark.slow

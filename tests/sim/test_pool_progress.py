@@ -42,10 +42,3 @@ def test_lost_pool_state_update_is_resent_to_the_follower(monkeypatch):
         patch.setitem(cloud.nodes[pool.keepers[1]].core.node_handlers, Pool, Mock())
         cloud.run(5.0)
     assert cloud.until(lambda: bool(cloud.started), 3.0)
-
-
-def test_autoscaler_ignores_unknown_fields_in_gossiped_bundles():
-    cloud = Cloud(0)
-    cloud.ask("seed0", **POOL)
-    cloud.groups = [("group", "PACK", [({"CPU": UNIT}, 1, "extra")])]
-    assert cloud.until(lambda: bool(cloud.started), 5.0)

@@ -217,7 +217,7 @@ def test_work_that_needs_no_gpu_starts_hosts_without_one():
 
 
 @pytest.mark.parametrize("start", ["start {id} {up}", "start {id}"])
-def test_pool_of_an_earlier_release_finds_its_unlabelled_hosts_after_its_record_was_lost(start):
+def test_pool_finds_its_unlabelled_hosts_after_its_record_was_lost(start):
     cloud = Provider(0)
     ours = f"spot-{int(WALL_S) % 10**9 - 86400 * 400}"
     cloud.running[ours] = True

@@ -132,7 +132,7 @@ def test_actors_and_their_calls_are_listed_with_their_state(sim: Watched) -> Non
     for _ in range(3):
         sim.call(driver, alive, program("work", seconds=DAY_S))
     sim.run(sim.now + 1.0)
-    actor_states = {row[1]: row[4] for row in sim.look(driver, "actor").rows}
+    actor_states = {row[1]: row[5] for row in sim.look(driver, "actor").rows}
     assert Counter(actor_states.values()) == {"ALIVE": 2, "PENDING_CREATION": 2}
     seen = sim.look(driver, "open")
     assert sum(states(seen, "A.m").values()) == 3
@@ -143,7 +143,7 @@ def test_actors_and_their_calls_are_listed_with_their_state(sim: Watched) -> Non
     sim.kill(process)
     sim.run(sim.now + 2.0)
     assert actor_states[alive.actor.oid] == "ALIVE"
-    assert {row[1]: row[4] for row in sim.look(driver, "actor").rows}[alive.actor.oid] == "DEAD"
+    assert {row[1]: row[5] for row in sim.look(driver, "actor").rows}[alive.actor.oid] == "DEAD"
     failed = sim.look(driver, "failure", "task").rows
     assert {row[0] for row in failed if "ActorDiedError" in row} == {"failure", "failed"}
 

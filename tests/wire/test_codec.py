@@ -66,7 +66,7 @@ def test_invalid_frame_is_rejected_with_the_reason(fields: Any, why: str) -> Non
         decode(msgpack.packb(fields))
 
 
-def test_fields_of_a_newer_version_are_ignored_and_missing_ones_take_their_default() -> None:
+def test_extra_fields_are_ignored_and_missing_ones_take_their_default() -> None:
     code = m.Detach.CODE
     assert decode(msgpack.packb([code, b"v", 3, True, False, False, "new", 9])) == m.Detach(b"v", 3, True)
     assert decode(msgpack.packb([code, b"v", 3])) == m.Detach(b"v", 3, False)

@@ -55,12 +55,11 @@ def status() -> dict[str, Any]:
 
     A member has the keys `node`, `name`, `host`, `state`, `address`, `total`, `labels`, `available`, `store`,
     `workers`, `backlog`, `work`, `groups`, `busy`, `version`, `python`, `numpy`, `pid`, `key` and `link`. `host` is the
-    host name, or the IP address for a node of an earlier release. `store` is `[used, capacity]` in
-    bytes. `backlog` is the number of workers that its programs lack, and `work` lists what they have
-    queued, as `[shape, tasks, seconds]`. `groups` lists pending placement groups, as `[placement group, strategy,
-    [[bundle, count], ...]]`. `busy` is the number of programs, tasks, actors and bundles on the member, and `link` is
-    the state of the connection to it. Until the member has reported them, `available` and `store` are empty and `pid`
-    is None. A dead member is removed when another one takes its address.
+    host name. `store` is `[used, capacity]` in bytes. `backlog` is the number of workers that its programs lack, and
+    `work` lists what they have queued, as `[shape, tasks, seconds]`. `groups` lists pending placement groups, as
+    `[placement group, strategy, [[bundle, count], ...]]`. `busy` is the number of programs, tasks, actors and bundles
+    on the member, and `link` is the state of the connection to it. Until the member has reported them, `available` and
+    `store` are empty and `pid` is None. A dead member is removed when another one takes its address.
 
     Raises:
         GetTimeoutError: The node did not respond within 10 s.
@@ -115,7 +114,7 @@ def _describe(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
             "NodeName": member["name"],
             "Alive": _is_alive(member),
             "NodeManagerAddress": host_of(member["address"]),
-            "NodeManagerHostname": host_name(member),
+            "NodeManagerHostname": member["host"],
             "NodeManagerPort": int(member["address"].rpartition(":")[2]),
             "NodePid": member["pid"],
             "Resources": member["total"] | _ray_resources(member, head) if _is_alive(member) else {},
@@ -178,11 +177,6 @@ def other_python(member: dict[str, Any]) -> str:
     """Return a member's Python version, such as "3.12", if it differs from this process's; otherwise ""."""
     minor = ".".join(member.get("python", "").split(".")[:2])
     return "" if minor == python_minor() else minor
-
-
-def host_name(member: dict[str, Any]) -> str:
-    """Return the name of a member's host. A node of an earlier release reports only addresses."""
-    return str(member.get("host") or host_of(member["address"]))
 
 
 def host_of(address: str) -> str:

@@ -35,7 +35,7 @@ def _with_replaced_super(code: types.CodeType, class_name: str) -> types.CodeTyp
 
 
 def _new_super() -> Callable[..., Any]:
-    # A local function is pickled by value, so workers of earlier releases can load it. It must use no globals.
+    # A local function is pickled by value, so that a stored class names no internal module. It must use no globals.
     def unwrapping_super(*arguments: Any) -> Any:
         if arguments:
             cls, *rest = arguments

@@ -94,7 +94,7 @@ def exit_after_task(exits: bool = True) -> None:
 def request_second_run() -> None:
     """Let the running task's owner send it to another worker, since this one exits. No retry is used up.
 
-    The task must allow retries, and return plain values, which are discarded. Its owner must be newer than 0.4.0.
+    The task must allow retries, and return plain values, which are discarded.
     """
     session: Any = get_current()
     session.core.is_last_task = session.core.wants_second_run = True

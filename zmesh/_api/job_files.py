@@ -6,7 +6,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from zmesh._api.cluster import host_name, members_of, other_python
+from zmesh._api.cluster import members_of, other_python
 from zmesh._api.connection import require_running
 from zmesh._base.log import warn
 from zmesh._base.plural import some
@@ -21,7 +21,6 @@ from zmesh._runtime.files.jobs import needs_of as needs_of
 from zmesh._runtime.files.jobs import scripts_of as scripts_of
 from zmesh._runtime.files.jobs import select as select
 from zmesh._runtime.files.jobs import with_layout as with_layout
-from zmesh._wire import versions
 from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import MeshError
 
@@ -39,17 +38,13 @@ def _dead_members() -> list[dict[str, Any]]:
     return [member for member in members_of(report) if member["state"] == "dead"]
 
 
-def _is_old(member: dict[str, Any]) -> bool:
-    return not versions.supports(member.get("version", ""), versions.JOB_COPIES)
-
-
 def _takes_jobs(member: dict[str, Any]) -> bool:
     return member["state"] in ("alive", "suspect") and not other_python(member)
 
 
 def _ask_hosts(function: Callable[..., Any], *args: Any) -> list[tuple[dict[str, Any], Any]]:
-    """Return (member, result) for each host that has this function. The result is None if it does not respond."""
-    members = [member for member in _members() if not _is_old(member)]
+    """Return (member, result) for each host. The result is None if it does not respond."""
+    members = _members()
     tasks, deadline, results = PinnedTasks(require_running()), monotonic() + TIMEOUT_S, []
     for member, request in [(one, tasks.submit(bytes.fromhex(one["node"]), function, *args)) for one in members]:
         try:
@@ -60,26 +55,17 @@ def _ask_hosts(function: Callable[..., Any], *args: Any) -> list[tuple[dict[str,
 
 
 def should_upload(root: str, command: str) -> bool:
-    """Return whether `lacks` may hold on a host, and all hosts can choose between their directory and a copy."""
+    """Return whether `lacks` may hold on a host."""
     answers = _ask_hosts(lacks, root, *needs_of(command))
     if any(result is False for _, result in answers):
         _check_own_directories(root, command)
-    lacking = [host_name(member) for member, result in answers if result]
-    if old := [host_name(member) for member in _members() if _is_old(member) and _takes_jobs(member)]:
-        if lacking:
-            warn(
-                "jobs.omitted_files",
-                f"the job's files in {root} are missing on {some(lacking)}, and are not sent because of the older "
-                f"zmesh on {some(old)}. Upgrade it, or pass --working-dir",
-            )
-        return False
-    return bool(lacking) or any(result is None and _takes_jobs(member) for member, result in answers)
+    return any(result or (result is None and _takes_jobs(member)) for member, result in answers)
 
 
 def _check_own_directories(root: str, command: str) -> None:
     """Warn if a job may run in a host's own directory whose files are older than those here."""
     answers = _ask_hosts(jobs.outdated, root, needs_of(command), *fingerprint(root, command))
-    if by_host := {host_name(member): names for member, names in answers if names}:
+    if by_host := {member["host"]: names for member, names in answers if names}:
         warn(
             "jobs.omitted_files",
             f"on {some(by_host)} the job runs in that host's own {root}, which lacks your version of "
@@ -93,7 +79,7 @@ def shared_paths(root: str, shared: str) -> list[str]:
     paths = [os.path.normpath(Path(root, os.path.expanduser(name))) for name in shared.split(os.pathsep) if name]
     for path in paths:
         is_outside = os.path.commonpath([root, path]) not in (root, path)
-        if is_outside and (hosts := [host_name(one) for one, result in _ask_hosts(lacks, path, [], False) if result]):
+        if is_outside and (hosts := [one["host"] for one, result in _ask_hosts(lacks, path, [], False) if result]):
             warn(
                 "jobs.omitted_files",
                 f"the job cannot share {path}, which is missing on {some(hosts)}. Copy it there or into {root}",
@@ -135,7 +121,7 @@ def fetch(
     answers = _ask_hosts(jobs.find_all, job_id)
 
     def rows(kind: int) -> list[Any]:
-        listed = [(*copy, (one["node"], host_name(one))) for one, own in answers if own for copy in own[kind]]
+        listed = [(*copy, (one["node"], one["host"])) for one, own in answers if own for copy in own[kind]]
         return [copy for copy in listed if not node or copy[0] == attempt]
 
     found, left = rows(0), rows(1)
@@ -158,11 +144,11 @@ def fetch(
 
 
 def _silent_hosts(answers: Sequence[tuple[dict[str, Any], Any]]) -> set[str]:
-    answered = {host_name(one) for one, own in answers if own is not None}  # a host may have a new node
+    answered = {one["host"] for one, own in answers if own is not None}  # a host may have a new node
     present = [one for one, _ in answers if one["state"] != "left"]
-    return set(map(host_name, [*present, *_dead_members()])) - answered
+    return {one["host"] for one in (*present, *_dead_members())} - answered
 
 
 def remove(job_id: str) -> list[str]:
     """Delete the copies of all attempts of a job. Return the names of the running hosts that may still have one."""
-    return [host_name(one) for one, is_gone in _ask_hosts(jobs.remove, job_id) if not is_gone and _takes_jobs(one)]
+    return [one["host"] for one, is_gone in _ask_hosts(jobs.remove, job_id) if not is_gone and _takes_jobs(one)]

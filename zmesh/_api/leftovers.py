@@ -5,13 +5,11 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Any
 
-from zmesh._api.cluster import host_name
 from zmesh._api.connection import require_running
 from zmesh._runtime.connect import connect
-from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
-from zmesh._runtime.files import host_tasks, old_hosts
+from zmesh._runtime.connect.pinned_tasks import PinnedTasks
+from zmesh._runtime.files import host_tasks
 from zmesh._runtime.host import rundir
-from zmesh._wire import versions
 from zmesh.exceptions import MeshError, NotRunningError
 
 TIMEOUT_S = 60.0
@@ -35,30 +33,27 @@ def in_mesh(*, remove: bool = False) -> tuple[list[Row], list[str]]:
     members = [member for member in members if member["total"] and member["state"] != "left"]
     problems: list[str] = []
     if remove:
-        current = [member for member in members if versions.supports(member["version"], versions.LEFTOVER_REMOVAL)]
         # Hosts may share a cache, so each must spare the programs of all.
-        jobs, problems = _run([(member, running_jobs) for member in current])
+        jobs, problems = _run(members, running_jobs)
         if not problems:
             running = sorted({job for listed in (*jobs, running_jobs()) for job in listed})
-            _, problems = _run([(member, host_tasks.remove_leftovers) for member in current], running)
+            _, problems = _run(members, host_tasks.remove_leftovers, running)
             host_tasks.remove_leftovers(running)
-    found, failures = _run(
-        [(member, old_hosts.leftovers_task() if is_old(member) else host_tasks.leftovers) for member in members]
-    )
+    found, failures = _run(members, host_tasks.leftovers)
     return sorted({row for listed in (*found, host_tasks.leftovers()) for row in _rows(listed)}), sorted(
         {*problems, *failures}
     )
 
 
 def running_jobs() -> list[str]:
-    """Return the IDs of the programs that will fetch files from this host. Later releases call this by name.
+    """Return the IDs of the programs that will fetch files from this host.
 
     All nodes of a user share one cache, even if they belong to different meshes.
     """
     jobs = []
     for record in rundir.list_running():
         with contextlib.suppress(NotRunningError), contextlib.ExitStack() as stack:  # it has just stopped
-            session = connect.observe(record["name"], any_release=True)
+            session = connect.observe(record["name"])
             stack.callback(session.shutdown)
             jobs += session.status(brief=True).get("jobs_with_files", ())
     return jobs
@@ -69,14 +64,14 @@ def _rows(listed: host_tasks.Leftovers) -> list[Row]:
     return [(host, path, size) for path, size in files]
 
 
-def _run(calls: Sequence[tuple[dict[str, Any], Callable[..., Any]]], *args: Any) -> tuple[list[Any], list[str]]:
+def _run(members: Sequence[dict[str, Any]], function: Callable[..., Any], *args: Any) -> tuple[list[Any], list[str]]:
     """Run a function on each member. Return the results, and a line about each failure."""
     tasks, results, problems = PinnedTasks(require_running()), [], []
-    requests = [(member, tasks.submit(bytes.fromhex(member["node"]), function, *args)) for member, function in calls]
+    requests = [(member, tasks.submit(bytes.fromhex(member["node"]), function, *args)) for member in members]
     deadline = monotonic() + TIMEOUT_S
     for member, request in requests:
         try:
             results.append(tasks.result(request, deadline))
         except MeshError as error:
-            problems.append(f"{host_name(member)} was not searched, because {error}")
+            problems.append(f"{member['host']} was not searched, because {error}")
     return results, problems

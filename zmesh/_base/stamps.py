@@ -1,13 +1,11 @@
 """Tells whether two hosts share a file or directory, or merely have one at the same path.
 
-One host makes a stamp, and the other checks it. A stamp is a plain tuple, so that any release can unpickle it. Where
-a file may be created, use `marker`, which is exact on any file system. Otherwise `stamp` relies on the inode number,
-which a mount must preserve, and on the ctime.
+One host makes a stamp, and the other checks it. Where a file may be created, use `marker`, which is exact on any file
+system. Otherwise `stamp` relies on the inode number, which a mount must preserve, and on the ctime.
 """
 
 import contextlib
 import os
-from collections.abc import Callable
 
 Stamp = tuple[str, int, int]  # (path, inode number, ctime in ns)
 
@@ -34,23 +32,17 @@ def stamp(path: str) -> Stamp:
     return read(path)
 
 
-def _reader() -> Callable[[str], Stamp]:
-    def read_stamp(path: str) -> Stamp:
-        with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as stack:
-            fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # unlike `stat`, this refreshes the attribute cache of NFS
-            stack.callback(os.close, fd)
-            status = os.fstat(fd)
-            return path, status.st_ino, status.st_ctime_ns
-        with contextlib.suppress(OSError, ValueError):  # it is not readable
-            status = os.stat(path)
-            return path, status.st_ino, status.st_ctime_ns
-        return path, _MISSING, 0
-
-    return read_stamp
-
-
-# Returns the stamp of a path as it is. A nested function is pickled by value, so nodes of earlier releases can run it.
-read = _reader()
+def read(path: str) -> Stamp:
+    """Return the stamp of a path as it is."""
+    with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as stack:
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # unlike `stat`, this refreshes the attribute cache of NFS
+        stack.callback(os.close, fd)
+        status = os.fstat(fd)
+        return path, status.st_ino, status.st_ctime_ns
+    with contextlib.suppress(OSError, ValueError):  # it is not readable
+        status = os.stat(path)
+        return path, status.st_ino, status.st_ctime_ns
+    return path, _MISSING, 0
 
 
 def matches(earlier: Stamp, later: Stamp) -> bool:

@@ -198,7 +198,7 @@ class CompareVersions:
     """Warn if these distributions matter to the program. The fields are those of the message PackageVersions."""
 
     host: str
-    differences: list[tuple[str, str, bool]]
+    differences: list[tuple[str, str]]
 
 
 @dataclass(slots=True)

@@ -33,8 +33,8 @@ _OTHER_RAY_KEYS = (  # of current and earlier versions of Ray
 _PACKAGE_KEYS = ("packages", "pip_check", "pip_version", "uv_check", "uv_version")  # only the first has an effect
 SHARED_VIEW = "shared"  # as the file view of "job_directory": the package lacks what is shared of the original
 UV_LOCK = "uv.lock"
-# The first line of Requirements that are options of `uv sync`. An older node gives it to pip, which refuses it.
-UV_SYNC = "--uv-lock-requires-zmesh-0.4-on-this-host"
+# The first line of Requirements that are options of `uv sync`.
+UV_SYNC = "--uv-sync"
 _PICKLED = "pickle:"  # precedes a setup hook that is a function, in hexadecimal
 START_VARIABLES_BYTES_MAX = 32 << 10  # they must fit into one message to the forkserver
 
@@ -48,8 +48,6 @@ _READ_AT_START = (
 # Variables that a `py_executable` gets in addition. Nodes show them to monitoring tools, so credentials are left out.
 _READ_BY_LAUNCHER = r"PATH|VIRTUAL_ENV|UV_(?!\w*(INDEX|LINKS|MIRROR|PASSWORD|TOKEN|URL))\w+"
 LAUNCHER = "ZMESH_LAUNCHER"  # among the start variables: a Launcher as JSON, which replaces all the others
-# Python refuses this value, so a node that does not know LAUNCHER fails the task instead of using another Python.
-_FOR_OLDER_NODES = {"PYTHONUTF8": "py_executable requires a newer zmesh on this host"}
 
 
 class Launcher(NamedTuple):
@@ -293,7 +291,7 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
     name = archives.digest_of(json.dumps(named, sort_keys=True).encode())
     at_start = read_at_start(merged.get("env_vars", {}))
     if "py_executable" in merged:
-        at_start = {LAUNCHER: json.dumps(_launcher(merged, at_start), sort_keys=True)} | _FOR_OLDER_NODES
+        at_start = {LAUNCHER: json.dumps(_launcher(merged, at_start), sort_keys=True)}
     if at_start:
         name += START_VARIABLES + json.dumps(at_start, sort_keys=True)
     if len(name) > START_VARIABLES_BYTES_MAX:

@@ -87,8 +87,8 @@ def _constraint(key: str, text: str) -> str:
     values = tuple(one.strip() for one in (listed[1].split(",") if listed else [bare]))
     if any(not one or sign in one for one in values for sign in "!(),"):
         raise ConfigError(f"label_selector must map a label to {_FORMS}; got {key!r}: {text!r}")
-    # Ray gives every node this label. It is translated rather than added to the nodes' labels, so that it can also
-    # select a node of an older release, and does not appear among the labels that the user has set.
+    # Ray gives every node this label. It is translated rather than added to the nodes' labels, so that it does not
+    # appear among the labels that the user has set.
     if key == "ray.io/node-id":
         if bare != text or len(values) > 1:
             raise ConfigError(f"the label {key!r} can only select a single node; got {text!r}")

@@ -71,7 +71,7 @@ class _WithMembers(Captured):
         super().__init__(plain.code, plain.rest)
         self._plain, self._capturer = plain, capturer
         self._members, self._may_change = members.Members(instances), False
-        self._caller: Any = functools.partial(members.call_by_value, function, instances)
+        self._caller: Any = functools.partial(members.call_with_members, function, instances)
         self._captured: Captured | None = None
 
     def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple[Captured, Any, dict[str, Any]]:
@@ -142,7 +142,7 @@ class Capturer:
             return code.alone
         pickled = code and code.alone.code
         rest = Pickled(serialization.to_inline(packed), packed.refs)
-        is_caller = type(function) is functools.partial and function.func is members.call_by_value
+        is_caller = type(function) is functools.partial and function.func is members.call_with_members
         captured = self._last_caller if is_caller else self._last[1]
         if captured.code is not pickled or not isinstance(captured.rest, Pickled) or captured.rest.data != rest.data:
             captured = Captured(pickled, rest)

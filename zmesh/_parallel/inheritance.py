@@ -1,7 +1,6 @@
 """What the workers of an Executor inherit, as forked ones would: the variables of modules, and warning filters."""
 
 import itertools
-import operator
 import os
 import pickle
 import threading
@@ -11,25 +10,19 @@ from types import FunctionType
 from typing import Any
 
 from zmesh._api import functions as api
-from zmesh._api import internal
-from zmesh._base.log import warn
-from zmesh._base.pickling import Call, name_or
 from zmesh._parallel import worker
 from zmesh._parallel.chunks import call_each
-from zmesh._parallel.slices import run_slice_by_value
+from zmesh._parallel.slices import run_slice
 from zmesh._runtime.program import warning_filters
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, module_constants
 from zmesh._runtime.values.change_detection import user_modules
-from zmesh._wire import versions
 from zmesh.exceptions import StoreFullError
 
 CHECKED_MAX = 100  # the number of different callables that are checked for variables that workers lack
-_RUNNERS = (call_each, run_slice_by_value)  # their first argument is the user's function
+_RUNNERS = (call_each, run_slice)  # their first argument is the user's function
 INLINE_BYTES_MAX = 64 * 1024  # a larger variable is stored, and a worker fetches it only if its own value differs
 
-# An earlier release lacks `Inherited`. It calls `{}.get` instead, which returns the authkey that it expects.
-_INHERITED = name_or(worker.__name__, "Inherited", Call(getattr, {}, "get"))
 _worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
 
 
@@ -71,14 +64,7 @@ class Inheritance:
         kind = inner.__code__ if type(inner) is FunctionType else type(inner)
         if self._state and kind not in self._checked and len(self._checked) < CHECKED_MAX:
             self._checked.add(kind)
-            module_constants.check((function, self._initializer), self._is_missed)
-
-    def _is_missed(self, name: module_constants.Name) -> bool:
-        members = internal.node_status()["members"]
-        if not all(versions.supports(member.get("version", ""), versions.POOL_INHERITANCE) for member in members):
-            text = f"a pool's workers do not see the program's value of {'.'.join(name)} on hosts that run zmesh 0.4"
-            warn("pool.old_host", f"{text} or earlier. Upgrade those hosts, or set it in the initializer")
-        return name in self._pool.unsent
+            module_constants.check((function, self._initializer), self._pool.unsent.__contains__)
 
     def _record_modules(self) -> dict[str, bytes]:
         from zmesh._runtime.values.module_state import Recorder
@@ -101,7 +87,7 @@ class Inheritance:
         self._large.append(data)
         return len(self._large) - 1
 
-    def arguments(self) -> tuple[Any, list[Any]]:
+    def arguments(self) -> tuple[worker.Inherited, list[Any]]:
         """Return the arguments for a new worker."""
         with self._lock:
             for index, data in enumerate(self._large):
@@ -110,8 +96,9 @@ class Inheritance:
                         self._large[index] = api.put(data)
                     except StoreFullError as error:
                         self._large[index] = str(error)  # a worker that needs the value reports this
-            state = self._state, tuple(self._large), tuple(self._refs), next(_worker_numbers)
-        return Call(operator.call, _INHERITED, state, self._authkey), self._initial
+            number = next(_worker_numbers)
+            inherited = worker.Inherited(self._state, tuple(self._large), tuple(self._refs), number, self._authkey)
+        return inherited, self._initial
 
     def clear(self) -> None:
         """Release the recorded values, because no more workers will start."""

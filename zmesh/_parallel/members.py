@@ -6,43 +6,40 @@ index among the callable's *members*, the instances of the program's classes tha
 
 import itertools
 import operator
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
 from zmesh._runtime.values import serialization
 
 DEPTH_MAX = 5  # how deep in tuples, lists and dicts members are found, counted from `(args, kwargs)`
-_MARK = "zmesh member"  # `slice(_MARK, index)` stands for a member
 _CONTAINERS = frozenset((tuple, list, dict))
 _PASSIVE = _CONTAINERS | {set, frozenset, range, str, type({}.keys()), type({}.values()), itertools.repeat}
 
 
-def _make_functions() -> tuple[Callable[..., Any], Callable[..., Any]]:
-    def replaced(value: Any, classes: Any, replace: Any, memo: dict[int, Any], depth: int = DEPTH_MAX) -> Any:
-        """Apply `replace` to the instances of `classes` in a value. Only the containers that change are copied."""
-        if type(value) not in _CONTAINERS:
-            return replace(value) if type(value) in classes else value
-        if id(value) not in memo and depth >= 0:
-            memo[id(value)], items = value, value.values() if type(value) is dict else value
-            kinds = {*map(type, items)}
-            if not (kinds.isdisjoint(classes) and kinds.isdisjoint(_CONTAINERS)):
-                new = [replaced(item, classes, replace, memo, depth - 1) for item in items]
-                if any(map(operator.is_not, new, items)):
-                    memo[id(value)] = dict(zip(value, new, strict=True)) if type(value) is dict else type(value)(new)
-        return memo.get(id(value), value)
+class _Member(NamedTuple):
+    """Stands for a member in the arguments of a call."""
 
-    def call_with_members(function: Any, members: list[Any], /, *args: Any, **kwargs: Any) -> Any:
-        def member(index: Any) -> Any:
-            return members[index.stop] if type(index.start) is str and index.start == _MARK else index
-
-        args, kwargs = replaced((args, kwargs), {slice}, member, {})
-        return function(*args, **kwargs)
-
-    call_with_members.__qualname__ = "call_with_members"  # unlike other local functions, it is worth caching
-    return replaced, call_with_members
+    position: int
 
 
-_replaced, call_by_value = _make_functions()  # for the workers of earlier releases
+def _replaced(value: Any, classes: Any, replace: Any, memo: dict[int, Any], depth: int = DEPTH_MAX) -> Any:
+    """Apply `replace` to the instances of `classes` in a value. Only the containers that change are copied."""
+    if type(value) not in _CONTAINERS:
+        return replace(value) if type(value) in classes else value
+    if id(value) not in memo and depth >= 0:
+        memo[id(value)], items = value, value.values() if type(value) is dict else value
+        kinds = {*map(type, items)}
+        if not (kinds.isdisjoint(classes) and kinds.isdisjoint(_CONTAINERS)):
+            new = [_replaced(item, classes, replace, memo, depth - 1) for item in items]
+            if any(map(operator.is_not, new, items)):
+                memo[id(value)] = dict(zip(value, new, strict=True)) if type(value) is dict else type(value)(new)
+    return memo.get(id(value), value)
+
+
+def call_with_members(function: Any, members: list[Any], /, *args: Any, **kwargs: Any) -> Any:
+    """In a worker, call a function with the members for which its arguments stand."""
+    args, kwargs = _replaced((args, kwargs), {_Member}, lambda member: members[member.position], {})
+    return function(*args, **kwargs)
 
 
 def may_change_members(iterable: Iterable[Any]) -> bool:
@@ -73,4 +70,4 @@ class Members:
         return any(id(instance) in self._indices for instance in instances)
 
     def _index_of(self, value: Any) -> Any:
-        return slice(_MARK, self._indices[id(value)]) if id(value) in self._indices else value
+        return _Member(self._indices[id(value)]) if id(value) in self._indices else value

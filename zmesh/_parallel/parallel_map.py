@@ -1,11 +1,12 @@
 """`map` and `map_unordered`: batch many small calls into few tasks, over an input of any length, in bounded memory."""
 
+import functools
 import heapq
 import itertools
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._api import internal
@@ -27,19 +28,26 @@ R = TypeVar("R")
 Chunk = tuple[int, Sequence[Any]]  # (index of its first item, its items)
 
 
-def _run_chunk(function: Callable[..., Any], items: Sequence[Any]) -> tuple[float, list[Any], Any]:
+class _ItemFailure(NamedTuple):
+    error: bytes  # packed
+    item: str  # its repr
+    matches: bool  # `retry_exceptions`, which the driver cannot tell if it cannot unpickle the error
+
+
+def _run_chunk(
+    function: Callable[..., Any], may_end_early: bool, items: Sequence[Any]
+) -> tuple[float, list[Any], _ItemFailure | None]:
     """Call the function for each item, in a worker. Return (duration in seconds, results, None).
 
-    If an item raises, return the results before it, with (packed error, repr of the item) in place of None. True is
-    appended if the error matches `retry_exceptions`, which the driver cannot tell if it cannot unpickle the error.
+    If an item raises, return the results before it, with its failure in place of None.
 
     Args:
-        items: A list is run to its end, and a tuple only for OVERRUN_S. Earlier releases accept no further argument.
+        may_end_early: Whether to stop after OVERRUN_S.
     """
     from time import perf_counter
 
     started = perf_counter()
-    deadline = started + OVERRUN_S if type(items) is tuple else float("inf")
+    deadline = started + OVERRUN_S if may_end_early else float("inf")
     results: list[Any] = []
     try:
         for item in items:  # not `map`, which would take a StopIteration of the function for the end
@@ -55,9 +63,9 @@ def _run_chunk(function: Callable[..., Any], items: Sequence[Any]) -> tuple[floa
 
         missing.add_note(error)
         report_caught(error)
-        failed = task_errors.pack_error(error, _name_of(function), os.getpid()), reprlib.repr(items[len(results)])
+        packed = task_errors.pack_error(error, _name_of(function), os.getpid())
         matches = isinstance(function, _Retrying) and isinstance(error, function._classes)
-        return perf_counter() - started, results, (*failed, True) if matches else failed
+        return perf_counter() - started, results, _ItemFailure(packed, reprlib.repr(items[len(results)]), matches)
     return perf_counter() - started, results, None
 
 
@@ -92,11 +100,8 @@ class _Retry:
         self.classes, self.retries = classes, retries
         self._used: dict[int, int] = {}
 
-    def take(self, index: int, error: BaseException, *, has_matched: bool) -> float:
-        """Return the retries that an item has left after this error, and use one of them."""
-        candidates = error, getattr(error, "cause", None)  # workers of earlier releases do not report a match
-        if not (has_matched or any(isinstance(one, self.classes) for one in candidates)):
-            return 0
+    def take(self, index: int) -> float:
+        """Return the retries that an item has left after an error of these classes, and use one of them."""
         used = self._used[index] = self._used.get(index, -1) + 1
         return float("inf") if self.retries < 0 else self.retries - used
 
@@ -239,6 +244,7 @@ class _Chunks:
         self._length = min((hint for one in inputs if (hint := operator.length_hint(one, -1)) >= 0), default=None)
         self.done = 0  # the number of items that have finished
         self._chunksize = chunksize
+        self.is_adaptive = not chunksize
         self.sizer = ChunkSizer()
         self._taken = 0
         self.returned: list[Chunk] = []  # a heap of the items that chunks have left unfinished
@@ -274,7 +280,7 @@ class _Chunks:
         self._taken += len(items)
         if len(items) < size:
             self._length = self._taken
-        return self._taken - len(items), items if self._chunksize else tuple(items)  # see `_run_chunk`
+        return self._taken - len(items), items
 
 
 def _occupied(in_flight: dict[Any, Chunk], returned: list[Chunk]) -> int:
@@ -290,7 +296,8 @@ class _Calls:
     """The submitted chunks of one map, and the error of the earliest item that has failed."""
 
     def __init__(self, runner: Any, function_ref: Any, chunks: _Chunks, retry: _Retry) -> None:
-        self._runner, self._function_ref, self._chunks, self._retry = runner, function_ref, chunks, retry
+        self._runner, self._chunks, self._retry = runner, chunks, retry
+        self._call = functools.partial(runner.remote, function_ref, chunks.is_adaptive)
         self.in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
         self.failure: BaseException | None = None
 
@@ -301,7 +308,7 @@ class _Calls:
             first, chunk = self._chunks.take()
             if not chunk:
                 break
-            refs, unpicklable = _submit(self._runner, self._function_ref, [chunk], first)
+            refs, unpicklable = _submit(self._call, [chunk], first)
             if unpicklable is not None:
                 self._fail(first, unpicklable)
             self.in_flight |= refs
@@ -315,21 +322,21 @@ class _Calls:
         else:
             self._fail(first, _add_item_note(error, _describe_items(first, chunk)))
 
-    def item_failed(self, ref: Any, index: int, rest: Sequence[Any], failed: tuple[Any, ...]) -> None:
+    def item_failed(self, ref: Any, index: int, rest: Sequence[Any], failed: _ItemFailure) -> None:
         """Handle the exception of the first item of `rest`; see `_run_chunk`."""
         from zmesh._runtime.values import task_errors
 
-        raised = task_errors.unpack_error(failed[0])
-        if retries_left := self._retry.take(index, raised, has_matched=len(failed) > 2):
+        raised = task_errors.unpack_error(failed.error)
+        if failed.matches and (retries_left := self._retry.take(index)):
             retry_elsewhere(ref, retries_left)
             self._repeat(index, [rest[:1]])
             if len(rest) > 1:
                 self._chunks.put_back(index + 1, rest[1:])
         else:
-            self._fail(index, _add_item_note(raised, f"item {index:,} of the input: {failed[1]}"))
+            self._fail(index, _add_item_note(raised, f"item {index:,} of the input: {failed.item}"))
 
     def _repeat(self, first: int, parts: list[Sequence[Any]]) -> None:
-        self.in_flight = _submit(self._runner, self._function_ref, parts, first)[0] | self.in_flight
+        self.in_flight = _submit(self._call, parts, first)[0] | self.in_flight
 
     def _fail(self, index: int, error: BaseException) -> None:
         """End the map at an item. The results of earlier ones are still yielded."""
@@ -404,7 +411,7 @@ def _describe_items(first: int, chunk: Sequence[Any]) -> str:
 
 
 def _submit(
-    runner: Any, function_ref: Any, parts: list[Sequence[Any]], first: int
+    call: Callable[[Sequence[Any]], Any], parts: list[Sequence[Any]], first: int
 ) -> tuple[dict[Any, Chunk], Exception | None]:
     """Submit consecutive chunks. If an item cannot be pickled, submit the items before it one by one.
 
@@ -417,7 +424,7 @@ def _submit(
     while parts:
         part = parts.pop(0)
         try:
-            ref = runner.remote(function_ref, part)
+            ref = call(part)
         except SerializationError as error:
             if len(part) == 1:
                 _add_item_note(error, f"item {first:,} of the input")

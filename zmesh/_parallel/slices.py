@@ -11,6 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
+from time import perf_counter
 from typing import Any
 
 from zmesh._parallel.callables import Captured, keep_for_series
@@ -18,28 +19,20 @@ from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.worker_proxy import Call
 
 
-def _make_runner() -> Callable[..., tuple[float, list[Any]]]:
-    def run_slice(function: Any, is_star: bool, series: bytes, limit_s: float, items: Any) -> tuple[float, list[Any]]:
-        from time import perf_counter
-
-        del series
-        results, started = [], perf_counter()
-        for item in items:
-            results.append(function(*item) if is_star else function(item))
-            if perf_counter() > started + limit_s:
-                break
-        return perf_counter() - started, results
-
-    run_slice.__qualname__ = "run_slice"  # unlike other local functions, it is worth caching
-    return run_slice
-
-
-run_slice_by_value = _make_runner()  # for the workers of earlier releases
+def run_slice(function: Any, is_star: bool, series: bytes, limit_s: float, items: Any) -> tuple[float, list[Any]]:
+    """In a worker, call a function for items until the time is up. Return the duration and the results."""
+    del series
+    results, started = [], perf_counter()
+    for item in items:
+        results.append(function(*item) if is_star else function(item))
+        if perf_counter() > started + limit_s:
+            break
+    return perf_counter() - started, results
 
 
 def sliced(function: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
     """Return the callable for the slices of a map."""
-    return keep_for_series(functools.partial(run_slice_by_value, function, is_star))
+    return keep_for_series(functools.partial(run_slice, function, is_star))
 
 
 class SlicedMap:

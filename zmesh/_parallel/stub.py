@@ -5,7 +5,6 @@ A function often reaches its pool without using it, for example through a global
 `pickle` and `copy.deepcopy` refuse a pool.
 """
 
-import functools
 from typing import Any, NoReturn, SupportsIndex
 
 from zmesh._runtime.values.serialization import current_pickle
@@ -25,28 +24,25 @@ class SentAsStub:
             return super().__reduce_ex__(protocol)
         sizes = {name: getattr(self, name) for name in _SIZES if hasattr(self, name)}
         is_method = {name: callable(getattr(type(self), name, None)) for name in dir(self) if not name.startswith("__")}
-        return _stub_class(), (type(self).__name__, is_method), sizes
+        return PoolStub, (type(self).__name__, is_method), sizes
 
 
-@functools.cache
-def _stub_class() -> type[Any]:
-    # A local class is pickled by value, so workers of earlier releases can load it. It must use no globals.
-    class PoolStub:
-        def __init__(self, kind: str, is_method: dict[str, bool]) -> None:
-            self._kind, self._is_method = kind, is_method
+class PoolStub:
+    """Has the attributes of a pool, and raises when one is used."""
 
-        def __getattr__(self, name: str) -> Any:
-            if name not in vars(self).get("_is_method", ()):
-                raise AttributeError(f"the stub of a pool has no attribute {name!r}")
-            # Unpickling `pool.map` reads the attribute, so a method may raise only when it is called.
-            return self if self._is_method[name] else self()
+    def __init__(self, kind: str, is_method: dict[str, bool]) -> None:
+        self._kind, self._is_method = kind, is_method
 
-        def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-            raise RuntimeError(
-                f"this {self._kind} is a copy that was sent with a function, an argument or a result. A pool works "
-                "only in the process that created it: create another one here, or call remote functions"
-            )
+    def __getattr__(self, name: str) -> Any:
+        if name not in vars(self).get("_is_method", ()):
+            raise AttributeError(f"the stub of a pool has no attribute {name!r}")
+        # Unpickling `pool.map` reads the attribute, so a method may raise only when it is called.
+        return self if self._is_method[name] else self()
 
-        __enter__ = __exit__ = __call__
+    def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise RuntimeError(
+            f"this {self._kind} is a copy that was sent with a function, an argument or a result. A pool works "
+            "only in the process that created it: create another one here, or call remote functions"
+        )
 
-    return PoolStub
+    __enter__ = __exit__ = __call__

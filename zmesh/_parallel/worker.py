@@ -24,26 +24,26 @@ class WorkerExit(Exception):
 class Inherited(NamedTuple):
     """What inheritance.py sends to a new worker."""
 
-    # A pickle, the refs of large variables, the refs in any, and the worker's number.
-    state: tuple[bytes, tuple[Any, ...], tuple[Any, ...], int]
+    state: bytes  # a pickle
+    large: tuple[Any, ...]  # the refs of large variables
+    refs: tuple[Any, ...]  # the refs in any variable
+    number: int
     authkey: bytes
 
     def fetch(self, data: bytes | int) -> bytes:
         """Return the pickle of a variable."""
-        _, large, _, _ = self.state
-        stored = data if isinstance(data, bytes) else value_of(large[data])
+        stored = data if isinstance(data, bytes) else value_of(self.large[data])
         if isinstance(stored, str):
             raise StoreFullError(stored)
         return stored
 
     def install(self) -> Callable[[], contextlib.AbstractContextManager[None]]:
         """Apply the state to this process. Return the context in which to unpickle the program's code."""
-        pickled, _, _, number = self.state
-        process.current_process().name = f"PoolWorker-{number}"
-        process.current_process()._identity = (number,)  # scripts choose a GPU or a seed by it
-        if not pickled:
+        process.current_process().name = f"PoolWorker-{self.number}"
+        process.current_process()._identity = (self.number,)  # scripts choose a GPU or a seed by it
+        if not self.state:
             return contextlib.nullcontext
-        filters, modules, home = pickle.loads(pickled)
+        filters, modules, home = pickle.loads(self.state)
         warning_filters.install(filters)
         if not modules:
             return warning_filters.repeating_imports
@@ -57,14 +57,14 @@ class Inherited(NamedTuple):
 class Worker:
     """An Executor's worker actor. It caches the last callable, which is resent only if it changes."""
 
-    def __init__(self, inherited: Inherited | bytes, initial: "list[ObjectRef[Any]]") -> None:
+    def __init__(self, inherited: Inherited, initial: "list[ObjectRef[Any]]") -> None:
         # The authkey is needed to connect to the program's managers.
-        process.current_process().authkey = inherited if isinstance(inherited, bytes) else inherited.authkey
+        process.current_process().authkey = inherited.authkey
         self._number = 0
         self._restorer = Restorer()
         pool_globals.start()
         self._importing: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
-        if isinstance(inherited, Inherited) and main_module.is_worker():
+        if main_module.is_worker():
             self._importing = inherited.install()
         with self._importing():
             initializers = api.get(initial)  # after the authkey: they may hold manager proxies

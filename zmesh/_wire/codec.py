@@ -72,7 +72,8 @@ class Codec:
     def decode(self, frame: bytes) -> Any:
         """Decode a frame, and return the message.
 
-        Extra trailing fields, which a newer minor version may send, are ignored. Missing fields take their defaults.
+        Extra fields are ignored and missing ones take their defaults, so that the handshake of another version of zmesh
+        can be read and refused.
 
         Raises:
             UnknownWordError: The message code is unknown.

@@ -14,10 +14,7 @@ from typing import Annotated, Any
 from zmesh._wire.codec import Codec
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
 from zmesh._wire.schema import AMOUNT_MAX, COUNT_MAX, Check, is_shape, message
-from zmesh._wire.versions import PROTOCOL_MAJOR
-
-GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes with another major version are rejected
-GOSSIP_MINOR = 0  # the minor protocol version; only displayed, because older minor versions ignore what newer ones add
+from zmesh._wire.versions import PROTOCOL
 
 
 class MemberState(IntEnum):
@@ -71,7 +68,7 @@ class Row:
     name: str
     host: str
     port: int
-    meta: dict[str, Any]  # plain msgpack data; "major" and "minor" are the version of the gossip protocol
+    meta: dict[str, Any]  # plain msgpack data; "version" is the member's version of zmesh
 
     @property
     def address(self) -> tuple[str, int]:
@@ -91,6 +88,12 @@ class Row:
         """
         relay: bytes = self.meta.get("relay", b"")
         return relay
+
+    @property
+    def version(self) -> str:
+        """The member's version of zmesh."""
+        version: str = self.meta.get("version", "")
+        return version
 
     def at(self, inc: int, state: MemberState) -> "Row":
         """Return a copy of this row with the given incarnation number and state."""
@@ -156,8 +159,7 @@ class Join:
     cluster: bytes
     node: NodeID
     row: list[Any]
-    major: Seq = GOSSIP_MAJOR
-    minor: Seq = GOSSIP_MINOR
+    protocol: Seq = PROTOCOL
 
 
 @message(3, GOSSIP)
@@ -172,7 +174,7 @@ class JoinRefused:
     node: NodeID
     to: NodeID
     why: str
-    version: str = ""
+    version: str
 
 
 @message(4, GOSSIP)
@@ -314,10 +316,9 @@ def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = 
         known: Returns a member's last known row. Most received rows repeat the known name, address and metadata, so
             those fields need not be validated again.
     """
-    # Ignore extra trailing fields, which a newer minor version may add.
-    if not _sequence(raw) or len(raw) < 7:
+    if not _sequence(raw) or len(raw) != 7:
         return None
-    node, inc, code, name, host, port, meta = raw[:7]
+    node, inc, code, name, host, port, meta = raw
     if not _count(code, len(_MEMBER_STATES) - 1):
         return None
     state = _MEMBER_STATES[code]
@@ -327,20 +328,14 @@ def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = 
         return last.at(inc, state)
     if not good or type(meta) is not dict or parse_address((host, port)) is None or not _has_valid_values(meta, _META):
         return None
-    return Row(node, inc, state, name, host, port, meta) if 0 < packed_bytes(raw[:7]) <= bytes_max else None
+    return Row(node, inc, state, name, host, port, meta) if 0 < packed_bytes(raw) <= bytes_max else None
 
 
 def parse_load(raw: dict[str, Any], bytes_max: int) -> dict[str, Any] | None:
     """Parse a load report, as built by _core/roles/status.py. Returns None if a field is invalid."""
     if not 0 < packed_bytes(raw) <= bytes_max or not _has_valid_values(raw, _LOAD):
         return None
-    load = dict(raw)
-    # Drop extra trailing fields, which a newer minor version may add.
-    if "backlog" in raw:
-        load["backlog"] = tuple(entry[:3] for entry in raw["backlog"])
-    if "store" in raw:
-        load["store"] = raw["store"][:2]
-    return load
+    return raw
 
 
 def _has_valid_values(values: dict[Any, Any], checks: dict[str, Check]) -> bool:
@@ -348,19 +343,16 @@ def _has_valid_values(values: dict[Any, Any], checks: dict[str, Check]) -> bool:
     return all(check(values[name]) for name, check in checks.items() if name in values)
 
 
-def _records(*checks: Check, extensible: bool = False) -> Check:
-    """Return a validator for a list of records. `checks` contains one validator for each field of a record.
-
-    If `extensible` is true, a record may have extra trailing fields.
-    """
+def _records(*checks: Check) -> Check:
+    """Return a validator for a list of records. `checks` contains one validator for each field of a record."""
 
     def validate(records: Any) -> bool:
         if not _sequence(records):
             return False
         for fields in records:
-            if not _sequence(fields) or len(fields) < len(checks) or (len(fields) > len(checks) and not extensible):
+            if not _sequence(fields) or len(fields) != len(checks):
                 return False
-            for check, field in zip(checks, fields, strict=False):
+            for check, field in zip(checks, fields, strict=True):
                 if not check(field):
                     return False
         return True
@@ -392,7 +384,7 @@ def _is_string(value: Any) -> bool:
     return type(value) is str
 
 
-# Validators for a member's metadata and load report, by key. Only the keys that this version reads are validated.
+# Validators for a member's metadata and load report, by key.
 _META: dict[str, Check] = {
     "total": is_shape,
     "version": _is_string,
@@ -414,19 +406,14 @@ _LOAD: dict[str, Check] = {
     "unreachable": lambda value: _sequence(value) and all(map(_id, value)),
     "problem": _is_string,
     # [group, strategy, [[bundle, count], ...]]
-    "groups": _records(_is_string, _is_string, _records(is_shape, _small_count, extensible=True)),
+    "groups": _records(_is_string, _is_string, _records(is_shape, _small_count)),
     "busy": _count,
-    "backlog": _records(is_shape, _small_count, _is_job, extensible=True),  # [shape, workers, job]
+    "backlog": _records(is_shape, _small_count, _is_job),  # [shape, workers, job]
     "available": _amounts,
     "held": _amounts,
     "workers": _count,
-    "store": lambda value: _sequence(value) and len(value) >= 2 and all(map(_count, value[:2])),
+    "store": lambda value: _sequence(value) and len(value) == 2 and all(map(_count, value)),
 }
-
-
-def row_major(row: Row) -> Any:
-    """Return a member's major protocol version. If the row does not specify a version, assume this node's version."""
-    return row.meta.get("major", GOSSIP_MAJOR)
 
 
 def is_valid_rumour(rumour: Any) -> bool:
@@ -434,13 +421,14 @@ def is_valid_rumour(rumour: Any) -> bool:
 
     A member row or load report inside the update is validated later, when it is read.
     """
-    if not _sequence(rumour) or len(rumour) < 4:
+    if not _sequence(rumour) or len(rumour) != 5:
         return False
-    kind, node, seq, load = rumour[:4]  # the names are those of a LOAD update; the other kinds are unpacked again below
-    if kind == ROW and len(rumour) >= 5:
-        _, _, accuser, seq, refused = rumour[:5]
+    kind, *fields = rumour
+    if kind == ROW:
+        _, accuser, seq, refused = fields
         return (accuser == b"" or _id(accuser)) and _count(seq) and type(refused) is bool
-    if kind == VOUCH and len(rumour) >= 5:
-        _, node, inc, seq, age = rumour[:5]
+    if kind == VOUCH:
+        node, inc, seq, age = fields
         return _id(node) and _count(inc, INC_MAX) and _count(seq) and _seconds(age)
-    return kind == LOAD and _id(node) and _count(seq) and type(load) is dict
+    node, seq, load, urgent = fields
+    return kind == LOAD and _id(node) and _count(seq) and type(load) is dict and type(urgent) is bool

@@ -1,6 +1,6 @@
 """The rows of a monitoring reply, with one class per kind.
 
-A QueryReply carries each row as the array `[kind, *fields]`, so the order of the fields is part of the protocol. The
+A QueryReply carries each row as the array `[kind, *fields]`. The
 field annotations define what a node accepts, as in schema.py. A client reports timestamps in its host's monotonic time,
 and its node converts the timestamps to the clock of the process that sent the query.
 """
@@ -302,20 +302,12 @@ class ActorInfo(Row):
     actor: ObjectID
     class_name: str
     name: str
+    namespace: str
     state: ActorStateName
     worker: PeerID | Empty
     restarts: Count
     pending_calls: Count
     death_cause: str
-
-
-@dataclass(slots=True)
-class ActorNamespace(Row):
-    """The namespace of an actor. Releases before 0.5 accept neither this row nor a longer ActorInfo."""
-
-    KIND = "namespace"
-    actor: ObjectID
-    namespace: str
 
 
 @dataclass(slots=True)
@@ -394,7 +386,6 @@ class ActorReport(Row):
 
 CLIENT_ROWS: tuple[type[Row], ...] = (
     ActorInfo,
-    ActorNamespace,
     ActorReport,
     CallSite,
     DebugSession,

@@ -15,11 +15,10 @@ from zmesh._jobs.manager import manager_name
 from zmesh._options.limits import HEAD_RESOURCE
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import INLINE, STORED
-from zmesh._wire.rows import ActorInfo, ActorNamespace, of_type
 from zmesh.util.placement_group import PlacementGroup, placement_group_table
 from zmesh.util.state import Filters, _summarize_tasks
 from zmesh.watch._filters import check_filters, passes
-from zmesh.watch.watch import ROWS_MAX, TRACE_MAX, Watch, check_state
+from zmesh.watch.watch import ROWS_MAX, Watch, check_state
 
 _TASK_STATES = {"WAITING": "PENDING_ARGS_AVAIL", "QUEUED": "PENDING_NODE_ASSIGNMENT", "CANCELLED": "FAILED"}
 _ERROR_TYPES = {  # {zmesh's exception: Ray's name for the cause}
@@ -157,10 +156,7 @@ def _is_job_manager(actor: Any) -> bool:
 
 def _actors(watch: Watch) -> list[Row]:
     actors = [row for row in watch.actors(limit=ROWS_MAX)["rows"] if not _is_job_manager(row)]
-    # A query of its own, because a node of an earlier release would refuse the whole reply.
-    reply = watch._observer.query(watch._live_nodes(), [ActorInfo.KIND, ActorNamespace.KIND], limit=TRACE_MAX)
-    namespaces = {row.actor.hex(): row.namespace for row in of_type(ActorNamespace, reply.rows)}
-    return [_row(actor, ray_namespace=namespaces.get(actor["actor_id"])) for actor in actors]
+    return [_row(actor, ray_namespace=actor["namespace"]) for actor in actors]
 
 
 def _tasks(watch: Watch) -> list[Row]:

@@ -60,6 +60,7 @@ def actor_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[ActorRow]:
                 "actor_id": row.actor.hex(),
                 "class_name": row.class_name,
                 "name": row.name,
+                "namespace": row.namespace,
                 "state": row.state,
                 "node": process.node.hex(),
                 "node_name": names.get(process.node.hex(), ""),

@@ -79,6 +79,7 @@ class ActorRow(TypedDict):
     actor_id: str
     class_name: str
     name: str
+    namespace: str
     state: str  # PENDING_CREATION, ALIVE, RESTARTING or DEAD
     node: str  # the ID of the actor's node
     node_name: str

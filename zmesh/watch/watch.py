@@ -125,6 +125,7 @@ class Watch:
                 private_node = {
                     "node": reply["node"],
                     "name": "",
+                    "host": "",
                     "state": "alive",
                     "address": "",
                     "link": "",
@@ -691,7 +692,7 @@ def _parse_id(text: str, what: str, nbytes: int) -> bytes:
 
 
 def _identity(member: dict[str, Any]) -> tuple[str, str, str]:
-    return member["name"], cluster.host_name(member), member["address"]
+    return member["name"], member["host"], member["address"]
 
 
 def _with_unique_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:

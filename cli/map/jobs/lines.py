@@ -4,9 +4,6 @@ Anything printed while a line is evaluated appears before that line's result. Ou
 to standard error. Bytes are written unchanged, coroutines are awaited, and `sys.exit(0)` is not a failure. If a line
 crashes a worker, the run stops with an error that names the line. To identify that line, zmesh may evaluate nearby
 lines up to three times.
-
-The function that `wrap_function` returns is pickled by value, and refers to this module's private helpers by name. Do
-not rename those helpers, because workers that run other zmesh releases look them up.
 """
 
 import functools

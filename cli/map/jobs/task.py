@@ -1,8 +1,4 @@
-"""The data that the `zmesh map` process and the workers exchange: jobs, their environment and their outcomes.
-
-This data is pickled and sent between hosts that may run different releases, so the classes must keep their names and
-fields.
-"""
+"""The data that the `zmesh map` process and the workers exchange: jobs, their environment and their outcomes."""
 
 import contextlib
 import functools

@@ -1,16 +1,8 @@
 """The coordinator tolerates extended and repeated messages."""
 
-from tests.core.groups.harness import CPU, GROUP, NODES, Net
+from tests.core.groups.harness import CPU, NODES, Net
 from zmesh._wire.ids import node_peer
 from zmesh._wire.messages.groups import ReleaseBundles, Reserved
-
-
-def test_coordinator_ignores_unknown_fields_in_gossiped_bundles():
-    net = Net()
-    net.create(CPU)
-    coordinator = net.cores[NODES[0]].groups.coordinator
-    coordinator.waiting_elsewhere[NODES[1]] = [("other", "PACK", [(CPU, 1, "extra")])]
-    assert coordinator._others_wait(coordinator._groups[GROUP])
 
 
 def test_a_repeated_reservation_does_not_release_committed_bundles():

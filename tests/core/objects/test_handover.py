@@ -10,7 +10,7 @@ from zmesh._core.objects.replicas import Replicas
 from zmesh._core.store.copies import Copies
 from zmesh._wire.ids import node_peer, object_id
 from zmesh._wire.messages import INLINE, Fetched
-from zmesh._wire.messages.objects import KeepReplica, ReplicaAt, Replicated, SmallReplica
+from zmesh._wire.messages.objects import KeepReplica, Replicated, SmallReplica
 
 OID, VALUE, MEMBER = object_id(D, 1), (INLINE, b"value"), node_peer(FAR)
 REMOTE, LOCAL = (7, 1000, FAR_WORKER), (9, 1000, NODE)
@@ -42,7 +42,7 @@ def test_node_serves_an_inline_value_that_it_took_over_from_a_draining_node():
     assert host.effects == 2 * [Send(D, Fetched([(OID, *VALUE)]))]
     host.effects.clear()
     host.replicas.asked(FAR, OID)
-    assert host.effects == [Send(MEMBER, SmallReplica(OID, VALUE)), Send(MEMBER, ReplicaAt(OID, ()))]
+    assert host.effects == [Send(MEMBER, SmallReplica(OID, VALUE))]
 
 
 @pytest.mark.parametrize(("error", "counts"), [("", (1, 0)), ("the store is full", (0, 1))])

@@ -281,10 +281,3 @@ def test_refcount_report_sums_multiple_counts_for_the_same_object():
     effects = []
     HoldReporter(effects, Timers(), lambda: [(X, 2), (Y, 1), (X, 1)]).recount(HOME)
     assert effects == [Send(HOME, AllHolds([(X, 3), (Y, 1)]))]
-
-
-def test_duplicate_object_id_in_a_refcount_report_does_not_lower_the_refcount(harness):
-    harness.count(X, A, 3)
-    for now in (0.0, CONFIRM_AFTER_S):
-        harness.reconciliation.compare(A, [(X, 2), (X, 1)], now)
-    assert harness.counts[X][A] == 3

@@ -561,7 +561,7 @@ def worker() -> Worker:
     worker = Worker()
     worker.attach()
     assert isinstance(worker.core.effects[0], Connect)
-    assert worker.take_sent() == [m.Steal(1, CPU, 0.005, accepts_renamed=True, returnable=True)]
+    assert worker.take_sent() == [m.Steal(1, CPU, 0.005)]
     return worker
 
 

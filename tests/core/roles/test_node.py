@@ -76,9 +76,9 @@ def test_stale_idle_notification_from_an_earlier_worker_assignment_is_ignored(ho
     assert host.core.status.all()["workers"][0]["state"] == "attached"
 
 
-def test_handshake_is_refused_if_the_client_kind_or_worker_id_or_protocol_version_is_unknown() -> None:
+def test_handshake_is_refused_if_the_client_kind_or_worker_id_or_version_is_unknown() -> None:
     host = Host()
-    for hello in (m.Hello("spy", 1), m.Hello("worker", 1), m.Hello("driver", 1, {}, 99)):
+    for hello in (m.Hello("spy", 1), m.Hello("worker", 1), m.Hello("driver", 1, version="99.0")):
         host.core.receive(OTHER, hello, 0.0)
         (welcome,) = host.take_sent(OTHER)
         assert welcome.refused

@@ -25,17 +25,18 @@ def test_one_preempted_run_does_not_make_a_worker_send_the_next_results_alone():
     assert second.timings == [(0, pytest.approx(0.00005))]
 
 
-@pytest.mark.parametrize("returnable", [True, False])
-def test_an_idle_worker_is_returned_only_if_its_release_supports_that(returnable):
+@pytest.mark.parametrize("is_local", [True, False])
+def test_an_idle_worker_is_returned_only_if_it_is_on_this_host(is_local):
+    worker = W if is_local else b"far.node" + W[8:]
     driver = Driver()
     task = driver.submit()
     driver.submit(driver.core.new_spec(D, "other", {"CPU": 1}))
-    driver.receive(W, m.Steal(1, CPU, 0.005, returnable=returnable))
+    driver.receive(worker, m.Steal(1, CPU, 0.005))
     driver.take_sent()
-    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
+    driver.receive(worker, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
     (demand,) = driver.take_sent(NODE)
-    assert (demand.workers, demand.returned) == (0, [(W, 1)] if returnable else [])
-    assert (W in driver.core.victim.thieves) is not returnable
+    assert (demand.workers, demand.returned) == (0, [(W, 1)] if is_local else [])
+    assert (worker in driver.core.victim.thieves) is not is_local
 
 
 @pytest.mark.parametrize("result", [(m.INLINE, b"r"), (m.STORED, (7, 100_000, W))])

@@ -2,8 +2,6 @@
 
 import gc
 
-import pytest
-
 from tests.core.roles.client_harness import CPU, D, Driver, W, Worker
 from zmesh._core.records import Spec
 from zmesh._wire import messages as m
@@ -13,12 +11,12 @@ from zmesh._wire.constraints import SPREAD
 class Pair:
     """A driver with one function and one attached worker."""
 
-    def __init__(self, accepts_renamed=True):
+    def __init__(self):
         self.driver, self.worker, self.records = Driver(), Worker(), []
         self.base = self.driver.core.new_spec(D, "base", CPU, blob=b"code", digest=b"digest")
         self.worker.attach()
         (steal,) = self.worker.take_sent(D)
-        self.driver.receive(W, steal if accepts_renamed else m.Steal(1, CPU, 0.005))
+        self.driver.receive(W, steal)
 
     def run(self, name=None):
         """Run one task, and return the name and code that the worker used."""
@@ -39,11 +37,10 @@ class Pair:
         return spec.name, spec.blob
 
 
-@pytest.mark.parametrize(("accepts_renamed", "copies"), [(True, 1), (False, 3)])
-def test_differently_named_tasks_share_one_serialized_function_if_the_worker_supports_it(accepts_renamed, copies):
-    pair = Pair(accepts_renamed)
+def test_differently_named_tasks_share_one_serialized_function():
+    pair = Pair()
     assert [pair.run("a"), pair.run(), pair.run("b")] == [("a", b"code"), ("base", b"code"), ("b", b"code")]
-    assert sum(b"code" in record for record in pair.records) == copies
+    assert sum(b"code" in record for record in pair.records) == 1
 
 
 def test_evicting_an_unused_task_name_does_not_unload_its_function():

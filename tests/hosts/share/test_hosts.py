@@ -6,7 +6,6 @@ import sysconfig
 import pytest
 
 from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, UID, Machines, finish
-from tests.releases.history import extract_release
 from tests.until import HANGS_S, until
 
 pytestmark = pytest.mark.slow
@@ -35,25 +34,23 @@ def outcome(process):
 
 
 def test_hosts_that_cannot_mount_are_left_out_unless_they_share_the_directory():
-    with Machines(NO_FUSE, FULL, FULL, start=False) as lab:
+    with Machines(NO_FUSE, FULL, start=False) as lab:
         lab.up(1)
         status, _, errors = outcome(lab.program(USE_ALL))
         assert status == 1
         assert "no host can see the shared directories. On host-1, this account may not open /dev/fuse" in errors[-1]
-        extract_release("0682cdef", lab.path(3, "/mnt/old"))
-        lab.up(2), lab.up(3, PYTHONPATH="/mnt/old")
+        lab.up(2)
         status, hosts, errors = outcome(lab.program(USE_ALL))
-        assert (status, hosts, len(errors)) == (0, "host-2", 2), errors
-        assert "/dev/fuse" in min(errors)
-        assert "before zmesh 0.5" in max(errors)
+        assert (status, hosts, len(errors)) == (0, "host-2", 1), errors
+        assert "/dev/fuse" in errors[0]
         assert "cannot see the shared" in outcome(lab.program("error_on(1, read, 'main.py')"))[1]
         report = lab.check(0, "zmesh doctor || true")
-        assert all(text in report for text in ("host-1: cannot mount", "host-2: can mount", "host-3: cannot mount"))
+        assert all(text in report for text in ("host-1: cannot mount", "host-2: can mount"))
         for machine in 0, 1:
             lab.as_root(machine, f"mkdir /mnt/nfs; mount --bind {lab.config_home} /mnt/nfs; chown me /mnt/nfs")
         lab.check(0, f"cp {lab.project(USE_ALL)}/main.py /mnt/nfs")
         status, hosts, errors = outcome(lab.start(0, "python main.py", "/mnt/nfs", ZMESH_SHARE="."))
-        assert (status, hosts, len(errors)) == (0, "host-1 host-2", 1), errors
+        assert (status, hosts, errors) == (0, "host-1 host-2", [])
 
 
 def test_without_namespaces_relative_paths_work():

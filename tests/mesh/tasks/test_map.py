@@ -171,9 +171,9 @@ def test_chunks_that_stop_early_change_neither_results_nor_errors(seed, monkeypa
     rng = random.Random(seed)
     many, count, bad = MAPS[seed % 2], rng.randrange(1500), rng.randrange(2000)
 
-    def stop_early(function, items):
+    def stop_early(function, may_end_early, items):
         done = random.Random(seed + items[0]).randint(1, 2 * len(items))
-        seconds, results, failed = parallel_map._run_chunk(function, items[:done])
+        seconds, results, failed = parallel_map._run_chunk(function, may_end_early, items[:done])
         return seconds + (done < len(items) and seed % 3), results, failed
 
     monkeypatch.setattr(parallel_map, "_run_chunk", stop_early)

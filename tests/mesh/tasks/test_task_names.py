@@ -42,14 +42,11 @@ def test_each_named_task_sees_its_name_and_the_drivers_state_at_submission(seed,
             assert zmesh.get(refs) == expected
 
 
-@pytest.mark.parametrize(("accepts_renamed", "copies"), [(True, 1), (False, 5)])
-def test_a_function_with_several_task_names_is_sent_once_unless_the_worker_runs_an_older_release(
-    accepts_renamed, copies
-):
-    base, batch, known = Spec(0, b"job", "function", {}, blob=b"code"), Batch(accepts_renamed), {}
+def test_a_function_with_several_task_names_is_sent_once():
+    base, batch, known = Spec(0, b"job", "function", {}, blob=b"code"), Batch(), {}
     for index in range(1, 6):
         batch.add(Task(index, base.renamed(index, f"task {index}", ""), b"", 0), known, None)
-    assert sum(b"code" in record for record in batch.specs) == copies
+    assert sum(b"code" in record for record in batch.specs) == 1
 
 
 @pytest.mark.parametrize("seed", range(2))

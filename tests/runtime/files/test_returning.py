@@ -17,7 +17,7 @@ from tests.runtime.files.test_edits import held_open
 from zmesh._base import record_locks
 from zmesh._options import archives
 from zmesh._runtime.files import cache as caches
-from zmesh._runtime.files import copies, host_tasks, old_hosts
+from zmesh._runtime.files import copies, host_tasks
 from zmesh._runtime.files.cache import Cache, unzip
 from zmesh._runtime.files.copies import Change, Kind
 from zmesh._runtime.files.layout import Layout
@@ -468,7 +468,6 @@ def test_only_copies_with_files_of_tasks_are_never_evicted_and_are_listed(tmp_pa
     automatic = lab.send("h")
     (package,) = tmp_path.glob("h/files-*/")
     cache = Cache(str(tmp_path / "h"))
-    # A copy of a working_dir has the same form as the copies of zmesh 0.3.
     names = [f"{package.name.replace('files', 'work')}-{job}" for job in ("01", "02-linked", "03", "04", "launcher")]
     new, linked, changed, unchanged, launcher = (
         pathlib.Path(cache.get(name, lambda path: caches.copy_tree(str(package), path))) for name in names
@@ -488,7 +487,6 @@ def test_only_copies_with_files_of_tasks_are_never_evicted_and_are_listed(tmp_pa
     assert not launcher.exists()
     expected = (os.uname().nodename, sorted((str(path), 4) for path in written))
     assert host_tasks.leftovers() == expected
-    assert {*expected[1]} - {*old_hosts.leftovers_task()()[1]} == {(str(automatic / "out"), 4)}
     for path in written:
         path.unlink()
     for root in (tmp_path / "h", automatic.parent):

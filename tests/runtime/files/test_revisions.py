@@ -63,20 +63,16 @@ def test_revisions_equal_the_directory_and_old_ones_are_released(seed, reads_lay
     assert len(list(tmp_path.glob("cache/part-*.lock"))) < 15
 
 
-def test_unchanged_files_are_sent_whole_once_a_host_of_an_earlier_release_has_joined(tmp_path, monkeypatch):
+def test_an_unchanged_directory_keeps_its_layered_revision(tmp_path, monkeypatch):
     monkeypatch.setattr("zmesh._runtime.files.sending.sent.SETTLED_NS", 0)
-    old_hosts, directories = [], SentDirectories()
-    sent = revisions.Revisions(Ref, lambda: not old_hosts, set)
+    directories = SentDirectories()
+    sent = revisions.Revisions(Ref, set)
 
     def options():
-        return directories.options(str(tmp_path), sent.pack, sent.is_readable)
+        return directories.options(str(tmp_path), sent.pack)
 
     for name in ("a.py", "b.py"):
         (tmp_path / name).write_text(name)
         options()
     assert isinstance(options()["program"][1], tuple)
     assert options() is options()
-    old_hosts.append("0.4.0")
-    digest, oid, _ = options()["program"]
-    assert isinstance(oid, bytes)
-    assert digest == archives.pack(archives.files_of(str(tmp_path), module=False))[0]

@@ -84,7 +84,7 @@ def test_nvidia_gpus_are_detected_from_the_nvidia_drivers_list(tmp_path):
     assert detected() == (0, [])
     install(tmp_path / "NVIDIA_GPUS", "information", "Model: \t\t NVIDIA L4\nIRQ: 9\n", "Model: NVIDIA RTX A6000\n", "")
     os.environ[HIP] = "0"  # means nothing to this driver
-    assert detected() == (3, ["L4", "RTX-A6000", "RTX A6000"])
+    assert detected() == (3, ["L4", "RTX-A6000"])
     os.environ[CUDA] = "-1"
     assert detected() == (0, [])
 

@@ -23,6 +23,7 @@ from zmesh._runtime.network.link_frames import BULK, GOSSIP, envelope, parcel_he
 from zmesh._runtime.network.mesh_sockets import GUEST_ID, ROUTING_ID
 from zmesh._runtime.node.mesh import Mesh
 from zmesh._runtime.store.server import SegmentServer
+from zmesh._version import __version__
 from zmesh._wire import gossip as g
 from zmesh._wire import messages as m
 from zmesh._wire.codec import checked, encode
@@ -32,8 +33,8 @@ from zmesh.exceptions import RemoteProtocolError
 ME, DRIVER = b"n" * 8, b"n" * 8 + b"driver.."
 OTHERS = [bytes([letter]) * 8 for letter in b"fgh"]
 META = {
-    "total": {"CPU": 4 * m.UNIT, "label:zone=a": 1 << 40}, "version": "0.2", "protocol": 2, "python": "3.11.2",
-    "pid": 7, "key": "k1", "keys": ["k1"], "major": g.GOSSIP_MAJOR, "minor": 0,
+    "total": {"CPU": 4 * m.UNIT, "label:zone=a": 1 << 40}, "version": __version__, "python": "3.11.2",
+    "pid": 7, "key": "k1", "keys": ["k1"],
 }  # fmt: skip
 LOAD = {
     "backlog": [({"CPU": m.UNIT}, 3, b"")], "available": {"CPU": 1.5}, "held": {}, "workers": 2, "store": [10, 100],
@@ -152,27 +153,6 @@ def test_invalid_load_report_is_dropped_but_its_sender_stays_a_member(node: Node
     node.receive_gossip(g.Heartbeat, OTHERS[0], 2, 0, 0.0, LOAD | load)
     assert any("dropped an invalid" in text for text in node.warnings)
     assert "CPU 2.5 of 4" in node.status()
-
-
-def test_fields_and_messages_of_a_newer_version_are_ignored(node: Node) -> None:
-    """This allows rolling upgrades."""
-    newer = [*row(OTHERS[0], new={"a": [1]}), "new"]
-    load = LOAD | {"backlog": [({"CPU": m.UNIT}, 3, b"", "new")], "store": [10, 100, "new"], "new": 1}
-    node.receive_gossip(g.Join, OTHERS[0], newer, g.GOSSIP_MAJOR, 7)
-    node.receive_frames(OTHERS[0], GOSSIP, msgpack.packb([0, node.cluster, OTHERS[0], 1, 0, 0.0, load, "new"]))
-    rumours = [[g.ROW, [*row(OTHERS[1]), "new"], b"", 0, False, "new"], [g.LOAD, OTHERS[1], 5, load, "new"]]
-    rumours += [[9, b"of a kind", "that is", "new"], [g.VOUCH, OTHERS[1], 0, 1, 0.5, "new"]]
-    node.receive_gossip(g.News, OTHERS[0], 2, rumours)
-    node.receive_frames(OTHERS[0], GOSSIP, msgpack.packb([99, node.cluster, OTHERS[0], "a new message"]))
-    assert list(node.mesh.membership.members) == OTHERS[:2]
-    assert node.status().count("CPU 2.5 of 4") == 2
-    for number, message in enumerate((m.FreeResources({"CPU": m.UNIT}), m.WatchPeers([DRIVER])), 1):
-        fields = [*msgpack.unpackb(encode(message)), "new"]
-        ids = node_peer(OTHERS[0]) + node_peer(ME)
-        node.warnings.clear()
-        node.receive_frames(OTHERS[0], parcel_header(0, number, 0, False, ids), msgpack.packb(fields))
-        assert not node.warnings
-    assert node.core.node_leases._offers
 
 
 def random_gossip(node: Node, rng: Any, number: int) -> tuple[bytes, Any]:

@@ -19,7 +19,7 @@ from tests.until import HANGS_S, until
 from zmesh import _system
 from zmesh._core.store import spilling
 from zmesh._runtime.network.bulk_segments import Segments
-from zmesh._runtime.store import arenas, client, extents, leases, mappings, protocol, slabs
+from zmesh._runtime.store import arenas, client, extents, leases, mappings, slabs
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.spill_files import SpillDisk
 from zmesh._runtime.values.serialization import unpack_segment
@@ -163,21 +163,13 @@ from zmesh._runtime.values.serialization import unpack_segment
 array = unpack_segment(Store(sys.argv[1], b"reader").view(*map(int, sys.argv[2:]), int))
 if os.fork():
     os.kill(os.getpid(), 9)
-if os.environ["CLOSES"]:
-    os.closerange(3, 4096)
+os.closerange(3, 4096)
 input()
 print(array.min(), array.max())
 """
 
 
-@pytest.mark.parametrize("node_accepts_locks", [True, False], ids=["daemon", "node of 0.3.0"])
-def test_the_child_of_a_killed_reader_can_still_read_an_inherited_array(tmp_path, monkeypatch, node_accepts_locks):
-    monkeypatch.setenv("CLOSES", "1" * node_accepts_locks)
-    if not node_accepts_locks:  # such a node never sees the release of anything but a pipe
-        monkeypatch.setattr(_system, "is_lifeline_held", lambda fd: True)
-        monkeypatch.setattr(
-            protocol.HelloReply, "accepts_locks", property(lambda self: False, lambda self, value: None)
-        )
+def test_the_child_of_a_killed_reader_can_still_read_an_inherited_array(tmp_path, monkeypatch):
     with serving(tmp_path, monkeypatch) as node:
         alice = connect(node, ALICE)
         location, unread = (put(alice, np.full(9000, 7)) for _ in range(2))
@@ -191,23 +183,13 @@ def test_the_child_of_a_killed_reader_can_still_read_an_inherited_array(tmp_path
         until(lambda: allocated_bytes(node) == 0)
 
 
-@pytest.mark.parametrize("compression", ["none", ""], ids=["spilling", "no spilling"])
-def test_clients_with_and_without_arena_support_can_read_each_others_objects(tmp_path, monkeypatch, compression):
-    with serving(tmp_path, monkeypatch, compression) as node:
-        new, old = connect(node, ALICE), connect(node, BOB)
-        old._channel.packed_bytes_max = 0
-        for number in range(3):
-            assert (get(old, put(new, np.full(9000, number))) == number).all()
-            assert (get(new, put(old, np.full(9000, number))) == number).all()
-
-
 def test_failed_copy_leaks_no_descriptor(tmp_path, monkeypatch):
     def exhausted(name):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     with serving(tmp_path, monkeypatch) as node:
         writer, reader = connect(node, ALICE), connect(node, BOB)
-        reader._channel.packed_bytes_max = 0  # so the node must copy packed segments for it
+        monkeypatch.setattr(node.server, "_is_quicker_to_copy", lambda segment: True)
         location = put(writer, np.full(9000, 7))
         before = node.call(_system.count_descriptors)
         with monkeypatch.context() as patch:

@@ -143,7 +143,7 @@ def test_object_is_readable_by_its_writer_and_by_other_clients(alice: Store, bob
 def test_the_descriptor_a_reader_gets_is_read_only(node: Node, alice: Store) -> None:
     segment, _ = put(alice, np.arange(100_000))
     channel = store.Channel(node.path, b"x")
-    (size,), (fd,) = channel.request(protocol.OpenRequest(segment, accepts_slots=False))
+    (size,), (fd,) = channel.request(protocol.OpenRequest(segment))
     assert size == class_bytes(800_000)
     assert fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
     assert fcntl.fcntl(fd, fcntl.F_GETFD) & fcntl.FD_CLOEXEC
@@ -155,7 +155,7 @@ def test_the_descriptor_a_reader_gets_is_read_only(node: Node, alice: Store) -> 
 
 def test_ctrl_c_interrupts_a_request_that_waits_for_another_threads_reply(node):
     channel = store.Channel(node.path, b"x")
-    request = protocol.OpenRequest(12345, accepts_slots=False)
+    request = protocol.OpenRequest(12345)
     expected = channel.request(request)
     with contextlib.closing(channel), ThreadPoolExecutor() as threads:
         for position in itertools.count():
@@ -664,7 +664,7 @@ MALFORMED = {
 def test_a_malformed_request_ends_that_connection_only(node: Node, alice: Store, name: str) -> None:
     with raw_client(node) as client:
         client.send(msgpack.packb(HELLO))
-        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0, True]
+        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0]
         client.send(MALFORMED[name])
         assert client.recv(100) == b""
     alice.allocate(MIB)
@@ -696,7 +696,7 @@ def test_unexpected_descriptors_are_closed(node: Node) -> None:
     reader, writer = os.pipe()
     with raw_client(node) as client:
         socket.send_fds(client, [msgpack.packb(HELLO)], [writer])
-        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0, True]
+        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0]
         os.close(writer)
         assert os.read(reader, 1) == b""
     os.close(reader)
@@ -767,7 +767,7 @@ def test_closed_lazy_store_client_does_not_connect(node: Node) -> None:
     lazy = Store(node.path, BOB, lazy=True)
     lazy.close()
     with pytest.raises(NodeDiedError, match="closed"):
-        lazy._channel.request(protocol.OpenRequest(1, accepts_slots=False))
+        lazy._channel.request(protocol.OpenRequest(1))
     assert lazy._channel.socket is None
 
 

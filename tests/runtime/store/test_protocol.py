@@ -12,13 +12,12 @@ from zmesh._runtime.store import protocol
         (protocol.HelloRequest(b"peer"), "hello", b"peer"),
         (protocol.RegisterRequest(9), "register", 9),
         (protocol.AllocateRequest(first=9, size=100, count=2), "allocate", [9, 100, 2]),
-        (protocol.OpenRequest(9, accepts_slots=False), "open", 9),
-        (protocol.OpenRequest(9, accepts_slots=True), "lease", 9),
+        (protocol.OpenRequest(9), "open", 9),
         (protocol.UnregisterNotice([9]), "unregister", [9]),
         (protocol.ClosedNotice([(9, 100)]), "closed", [[9, 100]]),
         (protocol.BusyNotice([9]), "busy", [9]),
         (protocol.KeepNotice([9]), "keep", [9]),
-        (protocol.LeaveNotice(), "leave", [None]),
+        (protocol.LeaveNotice(), "leave", None),
         (protocol.LifelineNotice(), "lifeline", None),
     ],
 )
@@ -31,7 +30,7 @@ def test_request_encoding_is_stable(message, verb, subject):
 @pytest.mark.parametrize(
     ("reply", "fields", "decode"),
     [
-        (protocol.HelloReply(1000, 100, accepts_locks=True), [1000, 100, True], protocol.decode_hello_reply),
+        (protocol.HelloReply(1000, 100), [1000, 100], lambda fields: protocol.HelloReply(*fields)),
         (protocol.RegisteredReply(), [], protocol.decode_allocation_reply),
         (protocol.NoSpaceReply(900, 1000, 3, ""), [900, 1000, 3, ""], protocol.decode_allocation_reply),
         (protocol.SlotsReply(8, 1, 64, [(9, 0)]), [8, "packed", 1, 64, [[9, 0]]], protocol.decode_allocation_reply),
@@ -46,9 +45,3 @@ def test_reply_encoding_is_stable(reply, fields, decode):
     assert protocol.encode_reply(7, reply) == data
     assert type(decode(fields)) is type(reply)
     assert protocol.encode_reply(7, decode(fields)) == data
-
-
-def test_handshake_reply_is_decoded_even_with_missing_or_extra_fields():
-    assert protocol.decode_hello_reply([1000]) == protocol.HelloReply(1000, 0)
-    assert protocol.decode_hello_reply([1000, 100]) == protocol.HelloReply(1000, 100, accepts_locks=False)
-    assert protocol.decode_hello_reply([1000, 100, True, "new"]) == protocol.HelloReply(1000, 100, accepts_locks=True)

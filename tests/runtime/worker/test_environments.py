@@ -394,18 +394,6 @@ def test_concurrent_builders_agree_on_one_cache_entry(root):
     assert {file.resolve() for file in root.rglob("file")} == {pathlib.Path(path, "file").resolve()}
 
 
-def test_cache_entry_without_a_manifest_is_rebuilt_once_it_is_unused(root):
-    users = [Cache(str(root)), Cache(str(root))]
-    users[0].get("a", writes("old"))
-    (root / "a.making").write_text("")
-    users[1].get("a", writes("new"))
-    assert (root / "a/file").read_text() == "old"
-    for user in users:
-        release(user)
-    Cache(str(root)).get("a", writes("new"))
-    assert (root / "a/file").read_text() == "new"
-
-
 @pytest.mark.usefixtures("any_file_system")
 @pytest.mark.parametrize("is_root", [False, True])
 def test_working_dir_copy_is_complete_and_adding_files_to_it_leaves_the_original_unchanged(

@@ -15,8 +15,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, Peer
 from zmesh._wire.messages import ERROR, Outcome
 from zmesh._wire.messages.actors import ACTOR_DEAD, SUPERSEDED, ActorState, KillActor, NoHandles
 
-# Do not reword these two texts, the text SUPERSEDED, or the " is dead: " that precedes them in an error message. They
-# are part of the protocol, because `may_continue` looks for them in errors sent by nodes that may run another release.
+# `may_continue` looks for these texts, and for SUPERSEDED, in the errors of actors.
 UNKNOWN, OWNER_EXITED = "no handle to it remains", "the program that created it has exited"
 
 

@@ -66,7 +66,6 @@ CUT_OFF = "waiting: most members of the last 10 minutes are gone, so this part o
 UNSTOPPED = "the stop command fails, so hosts may still cost money. It is retried until it succeeds"
 REMOVED = "removed: its hosts are being stopped"
 _OUTPUT_CHARS_MAX = 200
-_REPLY_FIELDS = 19  # clients of earlier releases accept no more fields of a Pool
 _SETTINGS = [field.name for field in dataclasses.fields(PoolRequest)][1:]
 
 
@@ -623,7 +622,7 @@ def _summary(pool: Pool) -> Pool:
 
 
 def _packed(pool: Pool) -> tuple[Any, ...]:
-    return tuple(getattr(pool, field.name) for field in dataclasses.fields(Pool)[:_REPLY_FIELDS])
+    return tuple(getattr(pool, field.name) for field in dataclasses.fields(Pool))
 
 
 def _rank(pool: Pool) -> tuple[int, list[NodeID]]:

@@ -83,10 +83,7 @@ def _parse_member(row: Mapping[str, Any]) -> MemberStatus:
         is_busy=bool(row["busy"]),
         work=[Work(*item) for item in row["work"]],
         stalls=[Stall(*item) for item in row["stalled"]],
-        groups=[  # ignore extra fields of a bundle, which a later release may append
-            (group, strategy, [(shape, count) for shape, count, *_ in bundles])
-            for group, strategy, bundles in row["groups"]
-        ],
+        groups=[(group, strategy, list(bundles)) for group, strategy, bundles in row["groups"]],
     )
 
 

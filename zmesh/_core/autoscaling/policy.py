@@ -106,8 +106,8 @@ def _slots_for_tasks(member: Member, needs: Shape) -> int:
 def number_in(pool: Pool, member: Member, wall_s: int) -> int | None:
     """Return a member's host number if the pool has started it, even if the record of that is lost. Otherwise None.
 
-    A name is not enough, since a permanent node may be called `gpu-1`. Hosts of earlier releases, and those that start
-    without `{up}`, have no label. Their number must be one that the pool's counter can have had in the last few years.
+    A name is not enough, since a permanent node may be called `gpu-1`. Hosts that start without `{up}` have no label.
+    Their number must be one that the pool's counter can have had in the last few years.
     """
     name, _, digits = member.name.rpartition("-")
     if name != pool.name or not digits.isdecimal() or digits != str(number := int(digits)):

@@ -431,10 +431,7 @@ class GroupCoordinator:
         return any(name in held for shape in wanted for name in shape)
 
     def _timed_out(self, group: Group, now: float) -> None:
-        """Abort an attempt that has timed out, and from now on prefer other nodes to those that did not reply.
-
-        A live node may never reply: older zmesh versions ignore requests about a group that has a new coordinator.
-        """
+        """Abort an attempt that has timed out, and from now on prefer other nodes to those that did not reply."""
         group.refused |= {node: True for node, has_reserved in group.asked.items() if not has_reserved}
         self._abort_attempt(group, now)
 

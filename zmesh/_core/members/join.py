@@ -7,8 +7,9 @@ from zmesh._core.members.gossip_sender import GossipSender
 from zmesh._core.members.limits import GossipLimits
 from zmesh._core.members.member_table import Members
 from zmesh._core.timers import Timers
+from zmesh._version import __version__
 from zmesh._wire.gossip import Busy, Join, JoinRefused, parse_address
-from zmesh._wire.versions import join_refusal
+from zmesh._wire.versions import refusal
 
 
 class Joiner:
@@ -70,7 +71,10 @@ class Joiner:
     def refused(self, message: JoinRefused) -> None:
         """Report that a member has refused this node's request to join."""
         if message.to == self._members.me.node and not self.joined:
-            self._effects.append(Joined(refused=join_refusal(message.why, message.version)))
+            why = message.why
+            if message.version != __version__:
+                why = refusal("this host", __version__, "the mesh", message.version)
+            self._effects.append(Joined(refused=why))
 
     def busy(self, message: Busy, now: float) -> None:
         """Handle a Busy reply from an overloaded member by trying a suggested address after a random delay."""

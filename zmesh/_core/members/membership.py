@@ -31,8 +31,6 @@ from zmesh._wire.gossip import (
     ALIVE,
     BUCKETS,
     DEAD,
-    GOSSIP_MAJOR,
-    GOSSIP_MINOR,
     GUEST_ADDRESS,
     INC_MAX,
     LEAVING,
@@ -54,16 +52,15 @@ from zmesh._wire.gossip import (
     Rows,
     is_valid_rumour,
     parse_row,
-    row_major,
 )
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages.nodes import IT_LEFT
 from zmesh._wire.schema import malformed
-from zmesh._wire.versions import different_release
+from zmesh._wire.versions import PROTOCOL, refusal
 
 SYNC_MEMBERS = 3
 
-_VERSION = {"major": GOSSIP_MAJOR, "minor": GOSSIP_MINOR}
+_VERSION = {"major": PROTOCOL, "version": __version__}
 _URGENCY = {
     ALIVE: Urgency.ALIVE,
     SUSPECT: Urgency.SUSPECT,
@@ -355,7 +352,7 @@ class Membership:
                 continue
             if rumour[0] == LOAD and self.loads.has_seen(rumour[1], rumour[2]):
                 continue  # most updates are of this kind, because every publisher forwards each one
-            kind, *fields = rumour[:5]  # a newer release may append fields
+            kind, *fields = rumour
             if kind == ROW:
                 packed_row, accuser, seq, refused = fields
                 row = parse_row(packed_row, self._limits.row_bytes_max, self._row_of)
@@ -366,9 +363,8 @@ class Membership:
             elif kind == VOUCH:
                 self._suspicions.vouched_for([kind, *fields], now)
             else:
-                node, seq, load, *optional = fields
-                urgent = next(iter(optional), False)
-                self.loads.news(node, seq, load, urgent is True, now)
+                node, seq, load, urgent = fields
+                self.loads.news(node, seq, load, urgent, now)
         # The heartbeats of a small mesh flood no loads, but other members learn a guest's load only by flooding.
         if not self._has_partial_view:
             self.loads.forward_batch(now)
@@ -399,7 +395,7 @@ class Membership:
         """Store and forward a member's row if it supersedes the stored row."""
         known = self.members.get(row.node)
         if known is None:
-            if not row.alive or row_major(row) != GOSSIP_MAJOR or len(self.members) >= self._limits.members_max:
+            if not row.alive or row.version != __version__ or len(self.members) >= self._limits.members_max:
                 return
         elif merge(known.row, row) != row or known.row == row:
             return
@@ -449,8 +445,8 @@ class Membership:
         row = parse_row(message.row, self._limits.row_bytes_max)
         if row is None or row.node != sender:
             self._warn("Join")
-        elif message.major != GOSSIP_MAJOR:
-            self._refuse(message, different_release(row.meta.get("version", ""), __version__))
+        elif row.version != __version__:
+            self._refuse(message, refusal("this host", row.version, "the mesh"))
         elif sender in self._push_pulls:  # ignore duplicate join requests, which pile up while a seed is overloaded
             return
         elif len(self._push_pulls) >= self._limits.push_pulls_max:
@@ -499,7 +495,7 @@ class Membership:
         if message.answer and address is not None:
             self._anti_entropy.send_rows(sender, address, list(message.buckets), answer=False)
         # The last Rows message completes a join. But if the sender is still not in the member table, its row was
-        # rejected for an incompatible protocol version, and this node has not joined.
+        # rejected for its version, and this node has not joined.
         if not message.more and member is not None and self._joiner.answered():
             self._joined_at = address
             self._anti_entropy.sync_soon(now)
@@ -509,9 +505,9 @@ class Membership:
         if row is None or row.node != sender:
             self._warn("Digest")
             return
-        # Ignore a digest from a node with an incompatible protocol version. A guest node sends a digest while it is
-        # joining, and would take any reply to mean that it has been accepted.
-        if row_major(row) != GOSSIP_MAJOR:
+        # Ignore a digest from a node of another version. A guest node sends a digest while it is joining,
+        # and would take any reply to mean that it has been accepted.
+        if row.version != __version__:
             return
         known = self.members.get(sender)
         if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:

@@ -27,7 +27,6 @@ from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.messages.waiting import WaitKind
 from zmesh._wire.rows import (
     ActorInfo,
-    ActorNamespace,
     ActorReport,
     ActorStateName,
     CallSite,
@@ -131,9 +130,6 @@ class ClientReports:
         more = 0
         if ActorInfo.KIND in query.what:
             rows += self._own_actors()
-        if ActorNamespace.KIND in query.what:
-            own = (actor for actor in self._parts.actors.known.values() if actor.creation is not None)
-            rows += [ActorNamespace(actor.oid, actor.namespace) for actor in own]
         if SubmissionTime.KIND in query.what:
             rows += self._submissions(query.filters.get("tasks", b""))
         if DebugSession.KIND in query.what:
@@ -358,7 +354,9 @@ class ClientReports:
             state = "ALIVE"
         else:
             state = "RESTARTING" if creation.attempt else "PENDING_CREATION"
-        return ActorInfo(actor.oid, actor.name, actor.called, state, actor.peer, creation.attempt, actor.open, cause)
+        return ActorInfo(
+            actor.oid, actor.name, actor.called, actor.namespace, state, actor.peer, creation.attempt, actor.open, cause
+        )
 
     # Looking up why tasks are waiting.
 

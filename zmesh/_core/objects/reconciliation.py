@@ -24,7 +24,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
-from zmesh._core.objects.holds import added, summed
+from zmesh._core.objects.holds import added
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID
 from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncounted
@@ -134,7 +134,7 @@ class Reconciliation:
         """Compare a holder's reported counts with this node's. Repair repeated mismatches, and record new ones."""
         if not self._alive(holder):
             return
-        reported = summed(objects)  # add up duplicates: a holder that runs an earlier release may list an object twice
+        reported = dict(objects)
         counted = self._counts(holder)
         before = self._mismatches.pop(holder, {})
         mismatches: dict[ObjectID, Mismatch] = {}

@@ -263,9 +263,10 @@ class Replicas:
 
     def asked(self, node: NodeID, oid: ObjectID) -> None:
         """Tell another node whether, and where, this node has a copy of an object."""
-        if oid in self._small:  # ReplicaAt is sent in this case too, because older zmesh versions ignore SmallReplica
+        if oid in self._small:
             self._effects.append(Send(node_peer(node), SmallReplica(oid, self._small[oid])))
-        self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.location_of(oid) or ())))
+        else:
+            self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.location_of(oid) or ())))
 
     def located(self, node: NodeID, oid: ObjectID, location: Location | Nothing) -> None:
         """Handle a reply to AskReplica. An empty `location` means that the member has no copy."""

@@ -10,7 +10,6 @@ LINE_BYTES_MAX = 1024 * 1024  # a longer line is cut into pieces of this size
 TAIL_BYTES_MAX = 4 * 1024
 
 # The standard output of functions whose names begin like this is shown unchanged, as with the original libraries.
-# The name carries this fact, so that it also passes through nodes of earlier releases.
 POOL_WORKER, DASK_TASK = UNPREFIXED = "pool:Worker", "dask:"
 
 Text = tuple[str, bytes]  # (function, lines); the last line may continue in the function's next Text

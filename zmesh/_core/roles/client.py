@@ -334,7 +334,7 @@ class ClientCore:
         for node, host in message.hosts:
             host_names.remember(node, host, addresses.get(node, ""))
         before, self.others_lack_files = self.victim.totals, message.others_lack_files
-        self.sends_repeats_once = message.reads_repeated and len(message.totals) > 1
+        self.sends_repeats_once = len(message.totals) > 1
         self.victim.set_totals(message.totals, now)
         self.unschedulable.members_changed(before, now)
         self.spreading.members_changed(now)
@@ -367,7 +367,7 @@ class ClientCore:
         text = (
             f"this machine was offline, so {host_names.node_text(node)} has released what this program had there: "
             f"{lost}{lost and 'and '}any stored results. Work that allows retries starts again. Hosts wait for "
-            "ZMESH_OFFLINE_LIMIT, unless another program needs an idle placement group or a host runs zmesh before 0.5"
+            "ZMESH_OFFLINE_LIMIT, unless another program needs an idle placement group"
         )
         if node in map(host_of, self.victim.totals):
             self.effects.append(Warn("connect.offline", text, f"{text} {self.online_s}"))

@@ -11,10 +11,11 @@ from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import STARTING, Worker, template_of
 from zmesh._core.shapes import host_of
 from zmesh._core.timers import Timers
+from zmesh._version import __version__
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
-from zmesh._wire.messages import PROTOCOL_MAJOR, Hello, MembersChanged, Welcome
+from zmesh._wire.messages import Hello, MembersChanged, Welcome
 from zmesh._wire.messages.nodes import HostLeaves
-from zmesh._wire.versions import incompatible
+from zmesh._wire.versions import refusal
 
 # Membership changes within this interval are reported in a single message, because each message lists all members.
 MEMBERS_WINDOW_S = 0.05
@@ -41,7 +42,6 @@ class Clients:
         self.dead_elsewhere: dict[PeerID, bool] = {}
         self._remote_configs: dict[PeerID, dict[str, Any]] = {}  # worker configuration of each remote job
         self.others_lack_files = False  # whether some member may be unable to read this host's files
-        self.old_members: dict[NodeID, None] = {}  # those whose workers lack `versions.REPEATED_ARGUMENTS`
         self._node = node
         self._host = host
         self._effects = effects
@@ -110,9 +110,8 @@ class Clients:
 
     def _refusal(self, message: Hello, worker: Worker | None) -> str:
         """Return why a process cannot become a client, or "" if it can."""
-        if message.major != PROTOCOL_MAJOR:
-            both = incompatible("this program", message.version, "the node")
-            return f"{both}: install the node's version, or restart the node with `zmesh down` and `zmesh up`"
+        if message.version != __version__:
+            return refusal("this program", message.version, "the node")
         if message.kind not in (ClientKind.DRIVER, ClientKind.WORKER, ClientKind.OBSERVER):
             return f"{message.kind!r} is not a valid kind of client"
         if message.kind == ClientKind.DRIVER and self._host.is_foreign(str(message.config.get("python", ""))):
@@ -173,4 +172,4 @@ class Clients:
         hosts = [(node, name) for node in (self._node, *self._remote_nodes.totals) if (name := host_name(node))]
         shared = shared_names()
         addresses = [(node, shared[node]) for node, _ in hosts if node in shared]
-        return MembersChanged(totals, self.others_lack_files, hosts, not self.old_members, addresses)
+        return MembersChanged(totals, self.others_lack_files, hosts, addresses)

@@ -13,14 +13,12 @@ from zmesh._wire.constraints import shares_directories
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import CheckShare, ShareChecked, ShareFrame, Warned
 
-_TOO_OLD = "it runs a release before zmesh 0.5: upgrade it"
-
 
 class Shares:
     """One node's part in shared directories. It maintains `RemoteNodes.left_out`.
 
-    A member that has announced that it can mount is always used, and one of an earlier release never. Any other is
-    asked once for each job, since it may have the very same directories.
+    A member that has announced that it can mount is always used. Any other is asked once for each job, since it may
+    have the very same directories.
     """
 
     def __init__(
@@ -36,17 +34,17 @@ class Shares:
         self._clients = clients
         self._remote_nodes = remote_nodes
         self._matchmaking = matchmaking
-        self._doubtful: dict[NodeID, str] = {}  # the members that cannot mount, and their first entry in `left_out`
+        self._doubtful: dict[NodeID, None] = {}  # the members that cannot mount
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             ShareFrame: self._frame,
             CheckShare: self._check,
             ShareChecked: self._checked,
         }
 
-    def member_up(self, node: NodeID, can_mount: bool | None) -> None:
-        """Record what a member has announced, or None if its release announces nothing, before it becomes usable."""
+    def member_up(self, node: NodeID, can_mount: bool) -> None:
+        """Record what a member has announced, before it becomes usable."""
         if not can_mount and node not in self._doubtful:
-            self._doubtful[node] = _TOO_OLD if can_mount is None else UNDECIDED
+            self._doubtful[node] = None
             for job in self._remote_nodes.left_out:
                 self._doubt(job, node)
 
@@ -58,8 +56,9 @@ class Shares:
 
     def member_down(self, node: NodeID) -> None:
         """Forget a member."""
-        for table in (self._doubtful, *self._remote_nodes.left_out.values()):
-            table.pop(node, None)
+        self._doubtful.pop(node, None)
+        for hosts in self._remote_nodes.left_out.values():
+            hosts.pop(node, None)
 
     def client_joined(self, peer: PeerID, job: PeerID) -> None:
         """Begin to choose hosts for the job of a new client, or tell the client what has been decided."""
@@ -72,16 +71,15 @@ class Shares:
 
     def _doubt(self, job: PeerID, node: NodeID) -> None:
         if node != job[:NODE_ID_BYTES]:
-            self._leave_out(job, node, self._doubtful[node])
-            if self._doubtful[node] == UNDECIDED:
-                self._effects.append(Send(node_peer(node), CheckShare(job, self._clients.config_of(job))))
+            self._remote_nodes.left_out[job][node] = UNDECIDED
+            self._effects.append(Send(node_peer(node), CheckShare(job, self._clients.config_of(job))))
 
     def _leave_out(self, job: PeerID, node: NodeID, problem: str) -> None:
         self._remote_nodes.left_out[job][node] = problem
-        if problem != UNDECIDED and job in self._clients.local:
+        if job in self._clients.local:
             text = f"leaving out {node_text(node)}, which cannot see the shared directories: {problem}"
             self._effects.append(Send(job, Warned(job, "share.host_left_out", text, text)))
-        for peer in self._clients.of_job(job) if problem != UNDECIDED else ():
+        for peer in self._clients.of_job(job):
             self._clients.send_members(peer)
 
     def _check(self, node: NodeID, message: CheckShare, now: float) -> None:

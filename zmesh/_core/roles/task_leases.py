@@ -6,7 +6,6 @@ from typing import ClassVar
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Disconnect, Effect, Send, SendByNode
 from zmesh._core.host_names import host_name
-from zmesh._core.object_values import LAYOUT
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.records import QUEUED, Creation, Entry, ExitStatus, Handles, Specs, Task
@@ -17,7 +16,6 @@ from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tasks.queues import CLOSING, TaskQueue, Thief
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
-from zmesh._wire import versions
 from zmesh._wire.errors import own_error
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, home_of
 from zmesh._wire.messages import (
@@ -104,8 +102,6 @@ class TaskLeases:
         if queue is None:
             queue = self._victim.queues[key] = TaskQueue(key, dict(message.shape))
         thief = self._victim.steal(peer, message.epoch, queue, message.credit_s)
-        thief.accepts_renamed, thief.is_returnable = message.accepts_renamed, message.returnable
-        thief.fetches_functions = message.fetches_functions
         for crashed, replacements in self._crashed.items():
             if crashed[:NODE_ID_BYTES] == peer[:NODE_ID_BYTES]:
                 replacements.append(thief)
@@ -188,11 +184,6 @@ class TaskLeases:
         _, _, status, error, _ = unpack_result(result)
         is_retryable = status == RETRYABLE
         self._victim.returned(thief, task)
-        version = versions.of_worker(is_remote=thief.is_remote, fetches_functions=thief.fetches_functions)
-        reads_repeated = versions.supports(version, versions.REPEATED_ARGUMENTS)
-        deps = () if reads_repeated or task.inputs is None else task.inputs.deps
-        if any(dep.status == INLINE and dep.value[:1] == LAYOUT for dep in deps):
-            report = HostFailure(task.seq, False, "its release of zmesh cannot read calls made before it joined")
         if report is not None and not report.started:
             if self._host_failures.not_started(task, host, report.reason, now):
                 self._queue_again(task, now)

@@ -187,8 +187,6 @@ class NodeLeases:
         lease.number = self._number
         config = self._config_of(demand.job) if lease.workers else {}
         template = template_of(demand.job, config, (), demand) if lease.workers else None
-        if template is not None and not demand.environment:  # for nodes before 0.5
-            config = config | {"preload": template.modules}
         message = NodeLease(
             demand.client,
             demand.job,

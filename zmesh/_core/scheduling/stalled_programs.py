@@ -75,8 +75,7 @@ class StalledPrograms:
         self._silent_checks = {client: self._silent_checks.get(client, 0) + 1 for client in wanting}
         for client, checks in self._silent_checks.items():
             if checks == PROBE_AFTER_CHECKS:
-                # Probe the client with an Unsteal message. It has no effect here, but clients of every zmesh version
-                # reply to it with Unstolen.
+                # Probe the client with an Unsteal message, which has no effect except for the reply, Unstolen.
                 self._effects.append(Send(client, Unsteal(0)))
             elif checks == SUSPEND_AFTER_CHECKS:
                 self._matchmaking.suspend(client, now)

@@ -222,7 +222,7 @@ def template_of(
         if not demand.overrides or START_VARIABLES in environment:  # it has its own packages or interpreter
             return None
         config = config | demand.overrides
-    # The configuration of a remote job is that of its latest lease, which may be for other tasks.
+    # A lease of a remote job lists all modules, in the order in which the job's own node imports them.
     named = None if demand and demand.is_remote and demand.modules else config.get("preload")
     wanted = [*preload, *(named if isinstance(named, list | tuple) else ()), *(demand.modules if demand else ())]
     modules = list(dict.fromkeys(name for name in wanted if type(name) is str))

@@ -1,8 +1,8 @@
 """Frees the segments of a dead worker that hold no object: its spare segments, and results that it never reported.
 
 Only the owners of the worker's results know which segments are in use, so each client that the worker has served lists
-them. If one never replies, because it has died or runs an earlier release, all segments stay until the job ends. They
-also stay if a client on another host was declared dead earlier, because it may return and read its results.
+them. If one never replies, because it has died, all segments stay until the job ends. They also stay if a client on
+another host was declared dead earlier, because it may return and read its results.
 """
 
 from collections.abc import Iterable

@@ -22,8 +22,8 @@ from zmesh._base.dataclass import dataclass, field
 from zmesh._core.store.bandwidth import BandwidthMeter
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
-# The largest piece in which an object is transferred, and the only size before zmesh 0.4.0. libzmq encrypts one frame
-# at a time, so a larger frame would delay all the frames behind it.
+# The largest piece in which an object is transferred. libzmq encrypts one frame at a time, so a larger frame would
+# delay all the frames behind it.
 CHUNK_BYTES = 1024 * 1024
 # Each host in a chain delays the next by one chunk. A chunk is therefore what the link carries in CHUNK_S, unless that
 # is tiny or would split the object into more than CHUNKS_MAX.

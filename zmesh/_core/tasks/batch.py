@@ -20,12 +20,14 @@ class Batch:
     """A Work or Call message that is being built.
 
     `specs` and `tasks` become the fields of the message. `size` is their estimated size in bytes.
+
+    Args:
+        fetches_functions: Whether the worker prefers the location of a large function to its bytes.
     """
 
-    __slots__ = ("_accepts_renamed", "_fetches_functions", "size", "specs", "tasks")
+    __slots__ = ("_fetches_functions", "size", "specs", "tasks")
 
-    def __init__(self, accepts_renamed: bool = False, fetches_functions: bool = False) -> None:
-        self._accepts_renamed = accepts_renamed
+    def __init__(self, *, fetches_functions: bool = False) -> None:
         self._fetches_functions = fetches_functions
         self.specs: list[Any] = []
         self.tasks: list[TaskRecord] = []
@@ -52,7 +54,7 @@ class Batch:
 
     def _add_spec(self, spec: Spec, known: Known) -> None:
         """Add a function to the message, and tell the worker to drop the functions that are no longer referenced."""
-        base = spec.base if self._accepts_renamed else None
+        base = spec.base
         if base is not None and base.index not in known:
             self._add_spec(base, known)
         size = len(spec.blob if base is None else spec.name)

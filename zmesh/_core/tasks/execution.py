@@ -119,8 +119,8 @@ class Running:
         if len(record) == TASK_FIELDS:
             self.seq, self.attempt, spec_index, self.depth, self.args = record
             self.deps = ()
-        else:  # the record has dependencies; ignore any further fields, which a newer release may append
-            self.seq, self.attempt, spec_index, self.depth, self.args, self.deps = record[:6]
+        else:
+            self.seq, self.attempt, spec_index, self.depth, self.args, self.deps = record
         self.victim = victim
         self.spec = specs[spec_index]
         self.copies: list[Copy] = []  # local copies of remote arguments, held while the task runs
@@ -165,7 +165,7 @@ class Arguments:
             if len(record) == TASK_FIELDS:
                 seq, _, _, _, args = record
             else:
-                seq, _, _, _, args, deps = record[:6]
+                seq, _, _, _, args, deps = record
                 for status, location, key in deps:
                     if status == STORED:
                         self._fetch(sender, seq, location, key)

@@ -105,14 +105,11 @@ class Thief:
     """A client's record of a worker that runs the client's tasks. All those tasks have the same resource shape."""
 
     __slots__ = (
-        "accepts_renamed",
         "credit_s",
         "epoch",
         "failures",
-        "fetches_functions",
         "host",
         "is_remote",
-        "is_returnable",
         "leased",
         "load_s",
         "peer",
@@ -129,7 +126,6 @@ class Thief:
         self.peer = peer
         self.host = peer[:NODE_ID_BYTES]
         self.is_remote = is_remote  # whether the worker is on another host
-        self.accepts_renamed = self.is_returnable = self.fetches_functions = False  # see messages.Steal
         self.epoch = epoch
         self.queue = queue
         self.credit_s = credit_s

@@ -127,15 +127,7 @@ class Attachment:
         if not is_remote and message.victim not in self._links:
             self._link(message.victim)
         credit_s = REMOTE_CREDIT_S if is_remote else CREDIT_S
-        steal = Steal(
-            message.epoch,
-            message.shape,
-            credit_s,
-            accepts_renamed=True,
-            returnable=not is_remote,
-            fetches_functions=is_remote,
-        )
-        self._effects.append(Send(message.victim, steal))
+        self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s)))
         if self.blocked:  # it has reached `max_calls`, and stays only for its own tasks and objects
             self._effects.append(Send(self._node, Blocked()))
 

@@ -430,7 +430,7 @@ class Victim:
             if not leased:
                 self._hold(thief, now)
             return
-        batch = Batch(thief.accepts_renamed, thief.fetches_functions)
+        batch = Batch(fetches_functions=thief.is_remote)
         tasks = batch.tasks
         was_idle, state, tasks_max, credit_s = not leased, BUSY, 1, thief.credit_s
         while queue.count and len(tasks) < tasks_max:

@@ -169,7 +169,7 @@ class WorkerDemand:
         """Handle a worker that has no tasks while its queue is empty."""
         queue = thief.queue
         if self.waiting.ranks:
-            self._release(queue, now, thief if thief.is_returnable else None)
+            self._release(queue, now, None if thief.is_remote else thief)
         elif queue.request.workers:
             self._lingering[queue.key] = queue
 

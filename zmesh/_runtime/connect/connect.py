@@ -10,7 +10,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from zmesh._runtime.host import processes, rundir, time_slices
-from zmesh.exceptions import ConfigError, MeshError, NotRunningError
+from zmesh.exceptions import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
@@ -91,8 +91,7 @@ def connect(
     if record is None:
         node = processes.start_node(settings, private=True, meanwhile=_import_session)
         record = node.record
-    if problem := rundir.mismatch(record, "this program"):
-        raise MeshError(problem)
+    rundir.check_version(record, "this program")
     if not worker_ahead:  # shell jobs run no faster with short time slices, and setting them needs a slow import
         time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
         _import_session(functions=False)
@@ -120,7 +119,7 @@ def connect(
         if share is not None:
             from zmesh._runtime.connect.sharing_hosts import await_hosts
 
-            await_hosts(session, record["version"])
+            await_hosts(session)
     except BaseException:
         session.shutdown()
         raise
@@ -128,17 +127,16 @@ def connect(
     return session
 
 
-def observe(name: str, *, any_release: bool = False) -> "Session":
+def observe(name: str) -> "Session":
     """Open a read-only (observer) session with a node.
 
     Args:
         name: the name of a node on this host, or the address of a remote member. If no named node is running,
             "default" means the private node of the only running driver.
-        any_release: also accept a node with a different protocol version. Such a session supports only status requests.
 
     Raises:
         NotRunningError: there is no such node.
-        MeshError: the node uses a different protocol version.
+        MeshError: the node runs another version of zmesh.
     """
     remote = parse_remote_address(name)
     node = _start_guest(_remote_addresses(name), {}, None) if remote is not None else None
@@ -153,8 +151,7 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
         record = next((candidate for candidate in running if candidate["private"] and len(running) == 1), None)
     if record is None:
         raise NotRunningError(_not_running_message(name))
-    if not any_release and (problem := rundir.mismatch(record, "this command")):
-        raise MeshError(problem)
+    rundir.check_version(record, "this command")
     from zmesh._options.limits import DEFAULT_NAMESPACE
     from zmesh._runtime.connect.driver import DriverSession
     from zmesh._runtime.connect.node_link import NodeLink

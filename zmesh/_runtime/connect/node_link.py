@@ -12,7 +12,6 @@ from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.program import state
 from zmesh._runtime.program.files import job_config
 from zmesh._runtime.share.settings import Share
-from zmesh._version import __version__
 from zmesh._wire.codec import encode
 from zmesh._wire.ids import TOKEN_BYTES, local_peer, node_peer
 from zmesh._wire.messages import UNIT, Demand, Hello
@@ -56,7 +55,6 @@ class NodeLink:
             state.compare_with(record["pid"])
         self.began = job_config()
         config = {**self.began, "namespace": namespace, "preload": list(preload), "driver": self.me}
-        config["logs_warnings"] = True
         self.share = share
         if share is not None:
             config["share"] = list(share)
@@ -64,7 +62,7 @@ class NodeLink:
             config["variables"] = state.checksums()
             if record.get("relay") or not machine.is_loopback(record.get("host", "127.0.0.1")):
                 config["own_modules"] = packages.own_modules()
-        self.first_message: Hello | Demand = Hello(kind, os.getpid(), config, rundir.protocol_of(record), __version__)
+        self.first_message: Hello | Demand = Hello(kind, os.getpid(), config)
         self.pidfd = processes.open_pidfd(record["pid"])
         if self.pidfd is None:
             raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")

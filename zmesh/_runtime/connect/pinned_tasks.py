@@ -1,7 +1,7 @@
 """Runs zmesh's own functions on given nodes, however busy those are."""
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
@@ -10,7 +10,6 @@ from zmesh._core.shapes import host_of
 from zmesh._runtime.files.tasks import DISCONNECTED, Originals
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
-from zmesh._wire import versions
 from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import NodeID, node_peer
 from zmesh._wire.messages import PENDING
@@ -19,11 +18,6 @@ from zmesh.exceptions import GetTimeoutError, MeshError, TaskError
 STATUS_TIMEOUT_S = 5.0
 _RESUME_S = 10.0  # a host has at least this long to reply after this machine was offline
 _WAIT_MIN_S = 0.5  # a result that is ready at its deadline may still have to be copied to this host
-
-
-def is_old(member: Mapping[str, Any]) -> bool:
-    """Return whether a member runs tasks, with a release of zmesh that lacks _runtime/files/host_tasks.py."""
-    return bool(member["total"]) and not versions.supports(member["version"], versions.HOST_TASKS)
 
 
 class PinnedTasks:
@@ -64,7 +58,7 @@ class PinnedTasks:
         """Return a live node for each host name."""
         with contextlib.suppress(MeshError):
             members = self._session.status(STATUS_TIMEOUT_S, brief=True)["members"]
-            usable = [one for one in members if one["state"] == "alive" and one["total"] and not is_old(one)]
+            usable = [one for one in members if one["state"] == "alive" and one["total"]]
             return {member.get("host", ""): bytes.fromhex(member["node"]) for member in usable}
         return {}
 

@@ -5,7 +5,6 @@ import time
 from zmesh._core.scheduling.remote_nodes import UNDECIDED
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.session.session import Session
-from zmesh._wire import versions
 from zmesh._wire.messages.nodes import LIVE_STATES
 from zmesh.exceptions import ConfigError
 
@@ -13,13 +12,8 @@ DECISION_TIMEOUT_S = 5.0  # a host that takes longer joins in later
 POLL_S = 0.02
 
 
-def await_hosts(session: Session, node_version: str) -> None:
+def await_hosts(session: Session) -> None:
     """Raise ConfigError if the mesh has hosts, but none that can work for this program."""
-    if not versions.supports(node_version, versions.SHARED_DIRECTORIES):
-        raise ConfigError(
-            f"this machine's node runs zmesh {node_version}, which cannot share directories: restart it with "
-            f"`zmesh down` and `zmesh up`, or unset {SHARE_VARIABLE}"
-        )
     deadline = time.monotonic() + DECISION_TIMEOUT_S
     while UNDECIDED in (left_out := (status := session.status(brief=True)).get("left_out", {})).values():
         if time.monotonic() > deadline:

@@ -12,12 +12,12 @@ from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
 from zmesh._core.effects import Send
 from zmesh._core.records import END_S, Creation, Entry, Task
 from zmesh._core.shapes import host_of
-from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
+from zmesh._runtime.connect.pinned_tasks import PinnedTasks
 from zmesh._runtime.files.driver import DriverFiles
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, node_peer
-from zmesh._wire.messages import INLINE, PENDING, EndJob
+from zmesh._wire.ids import NodeID, node_peer
+from zmesh._wire.messages import PENDING, EndJob
 from zmesh.exceptions import MeshError
 
 ACTORS_END_S = 5.0  # actors get this long to finish their calls, and the same time again to exit
@@ -51,8 +51,6 @@ def end_work(session: Session, other_nodes: Collection[NodeID] = ()) -> None:
 def end_work_and_fetch(session: Session, files: DriverFiles) -> None:
     """Call `end_work`, and then fetch the files that tasks wrote on other hosts."""
     files.begin_exit()
-    with session.reactor.lock:
-        used_nodes = session.core.output.flush(session.core.node, [])  # lists those that may have workers of the job
     is_ended = False
     try:
         if files.hosts and session.core.online_s == inf and not ended_by_ctrl_c():  # it may have files to fetch
@@ -60,12 +58,7 @@ def end_work_and_fetch(session: Session, files: DriverFiles) -> None:
         end_work(session, files.hosts)
         is_ended = True
     finally:
-        reporting = files.fetch((lambda: PinnedTasks(session)) if is_ended else None)
-    silent = {peer[:NODE_ID_BYTES] for peer in used_nodes.value} - reporting if used_nodes.status == INLINE else set()
-    with contextlib.suppress(MeshError):  # the node has died
-        members = session.status(REPLY_TIMEOUT_S, brief=True)["members"] if silent else []
-        if old := [member for member in members if is_old(member) and bytes.fromhex(member["node"]) in silent]:
-            files.report_old_hosts(PinnedTasks(session), session.job, old)
+        files.fetch((lambda: PinnedTasks(session)) if is_ended else None)
 
 
 def _end_actors(session: Session) -> None:

@@ -163,10 +163,7 @@ class Cache:
             fd = self._lock(name + _LOCK, fcntl.LOCK_SH)
             is_complete = os.fstat(fd).st_size > 0
             try:
-                if os.fstat(build_lock).st_size:
-                    is_complete = is_complete and _is_complete(path, path + MAKING)
-                else:  # the cache entry is from zmesh 0.2 and has no file list, so rebuild it unless it is in use
-                    is_complete = is_complete and os.path.isdir(path) and _is_shared(fd)
+                is_complete = is_complete and _is_complete(path, path + MAKING)
                 if is_complete:
                     os.utime(fd)
                     return fd
@@ -264,17 +261,6 @@ def _is_complete(entry: str, manifest: str) -> bool:
             return os.path.isdir(entry) and all(os.path.lexists(entry + name) for name in json.load(file))
     except (FileNotFoundError, ValueError):
         return False
-
-
-def _is_shared(fd: int) -> bool:
-    """Return whether another process also holds a shared lock on this file."""
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        fcntl.flock(fd, fcntl.LOCK_SH)
-    return False
 
 
 def copy_tree(source: str, target: str) -> None:

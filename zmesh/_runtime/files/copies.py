@@ -27,7 +27,7 @@ from zmesh._runtime.files.sending import outdated_files
 
 WORK = "work-"  # starts the name of a copy in which tasks run
 AUTOMATIC = "-project"  # ends the name of a copy that has a record
-# The subdirectory of the cache for such copies. A node of zmesh 0.3 that shares the cache evicts whatever it finds.
+# The subdirectory of the cache for such copies.
 PROJECTS = "projects"
 RECORD, MAKING = ".sent", ".making"  # appended to the path of a copy; see cache.py
 RETURNED = ".zmesh-returned"  # in a copy, and beside the copies: the files of tasks that have lost a conflict
@@ -107,9 +107,7 @@ def read_record(copy: str) -> Record:
 def write_record(copy: str, record: Record) -> None:
     """Replace the record of a copy atomically."""
     with _replacing(copy, copy + RECORD) as temporary, open(temporary, "w", encoding="ascii") as file:
-        # Release 0.4 takes a record with an unknown field for damaged, and then never evicts the copy.
-        names = [name for name in Record.__annotations__ if name != "databases" or record.databases]
-        json.dump({name: getattr(record, name) for name in names}, file)
+        json.dump({name: getattr(record, name) for name in Record.__annotations__}, file)
 
 
 @contextlib.contextmanager
@@ -272,7 +270,7 @@ def changes(copy: str, *, of_readers: bool = False) -> Iterator[Change]:
 
 
 def _changes_without_record(copy: str, package: str) -> Iterator[Change]:
-    """Yield the files that tasks wrote in a copy of a `working_dir`, or in any copy that zmesh 0.2 or 0.3 made.
+    """Yield the files that tasks wrote in a copy of a `working_dir`, or in another copy that has no record.
 
     The files that were sent are read-only and older than the copy. The package may have been evicted since.
     """

@@ -70,8 +70,8 @@ class DriverFiles:
             self._written.is_ending = True
             self._written.edited(edited)
 
-    def fetch(self, tasks: Callable[[], "Tasks"] | None) -> set[NodeID]:
-        """Bring the files back, or without `tasks` say where they stay. Return the nodes that had reported."""
+    def fetch(self, tasks: Callable[[], "Tasks"] | None) -> None:
+        """Bring the files back, or without `tasks` say where they stay."""
         with self._lock():
             hosts = self._written.take_hosts()
         if any(host.is_unsettled for host in hosts.values()):
@@ -81,14 +81,6 @@ class DriverFiles:
                 fetching.abandon(hosts)
             else:
                 fetching.fetch(tasks(), hosts, self._last_calls, has_total_limit="ZMESH_JOB" not in os.environ)
-        return set(hosts)
-
-    def report_old_hosts(self, tasks: "Tasks", job: bytes, members: Sequence[Mapping[str, Any]]) -> None:
-        """Say where tasks left files on members whose release can neither report nor return them."""
-        from zmesh._runtime.files import old_hosts
-
-        packages = sent.packages.values() if (sent := self._sent()) else ()
-        old_hosts.report(tasks, job, [package.digest for package in packages], members)
 
     def close(self) -> None:
         """Stop watching the program."""

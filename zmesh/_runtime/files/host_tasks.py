@@ -1,14 +1,11 @@
-"""The tasks with which a driver fetches files from a copy, and with which `zmesh leftovers` lists those that stayed.
-
-Drivers of later releases call these functions by name, so keep their names, arguments and results.
-"""
+"""The tasks with which a driver fetches files from a copy, and with which `zmesh leftovers` lists those that stayed."""
 
 import contextlib
 import glob
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from zmesh._options import job_directories
 from zmesh._runtime.files import copies
@@ -54,34 +51,24 @@ def release(copy: str, returned: Iterable[tuple[Change, str]]) -> None:
         Cache(os.path.dirname(copy)).remove(os.path.basename(copy))
 
 
-def change_times() -> Callable[[str, Sequence[str]], tuple[int, list[tuple[int, int]]]]:
-    """Return a task that is pickled by value, so that hosts of 0.4.0 can run it."""
-
-    def change_times(copy: str, names: Sequence[str]) -> tuple[int, list[tuple[int, int]]]:
-        """Return the present, and the ctime and atime of each name, by the clock of the copy's file system."""
-        times_ns = []
-        for name in names:
-            path = os.path.join(copy, name)
-            while not os.path.lexists(path):
-                path = os.path.dirname(path)
-            status = os.lstat(path)
-            times_ns.append((status.st_ctime_ns, status.st_atime_ns))
-        os.utime(probe := os.path.dirname(copy))
-        stamp_ns, now_ns = os.stat(probe).st_ctime_ns, time.time_ns()
-        return min(max(now_ns, stamp_ns), stamp_ns + TICK_NS), times_ns
-
-    return change_times
+def change_times(copy: str, names: Sequence[str]) -> tuple[int, list[tuple[int, int]]]:
+    """Return the present, and the ctime and atime of each name, by the clock of the copy's file system."""
+    times_ns = []
+    for name in names:
+        path = os.path.join(copy, name)
+        while not os.path.lexists(path):
+            path = os.path.dirname(path)
+        status = os.lstat(path)
+        times_ns.append((status.st_ctime_ns, status.st_atime_ns))
+    os.utime(probe := os.path.dirname(copy))
+    stamp_ns, now_ns = os.stat(probe).st_ctime_ns, time.time_ns()
+    return min(max(now_ns, stamp_ns), stamp_ns + TICK_NS), times_ns
 
 
-def sent_digests() -> Callable[[str, Sequence[str]], dict[str, str]]:
-    """Return a task that is pickled by value, so that hosts of 0.4.0 can run it."""
-
-    def sent_digests(copy: str, names: Sequence[str]) -> dict[str, str]:
-        """Return the digests with which a copy last received these files."""
-        files = copies.read_record(copy).files
-        return {name: files[name][0] for name in names if name in files}
-
-    return sent_digests
+def sent_digests(copy: str, names: Sequence[str]) -> dict[str, str]:
+    """Return the digests with which a copy last received these files."""
+    files = copies.read_record(copy).files
+    return {name: files[name][0] for name in names if name in files}
 
 
 def _all_copies() -> list[str]:

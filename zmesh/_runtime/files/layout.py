@@ -9,7 +9,7 @@ from zmesh._base.stamps import Stamp, is_shared, is_unchanged
 
 
 class Layout(NamedTuple):
-    """Accompanies the package of a program's directory. The defaults stand for a driver that runs zmesh 0.2 or 0.3."""
+    """Accompanies the package of a program's directory."""
 
     revision: int = 0  # increases whenever the driver sends other contents
     stamps: Mapping[str, Stamp] = {}  # of the directory and the driver's working directory, by path
@@ -33,6 +33,6 @@ def encode(layout: Layout) -> bytes:
     return zlib.compress(json.dumps(layout).encode())
 
 
-def decode(data: bytes | None) -> Layout:
-    """Undo `encode`. Fields that later releases have added are ignored."""
-    return Layout() if data is None else Layout(*json.loads(zlib.decompress(data))[: len(Layout._fields)])
+def decode(data: bytes) -> Layout:
+    """Undo `encode`."""
+    return Layout(*json.loads(zlib.decompress(data)))

@@ -27,12 +27,10 @@ def paths_to_send(names: list[str], root: str) -> list[str]:
 class Sender:
     """What a session uses of this package. It has the arguments of `Revisions`. The caller serializes the packing."""
 
-    def __init__(
-        self, store: Callable[[bytes], Any], reads_layers: Callable[[], bool], in_use: Callable[[], Collection[str]]
-    ) -> None:
+    def __init__(self, store: Callable[[bytes], Any], in_use: Callable[[], Collection[str]]) -> None:
         self.sent: SentDirectories | None = None
         self._sent_to_detached: SentDirectories | None = None
-        self._revisions = Revisions(store, reads_layers, in_use)
+        self._revisions = Revisions(store, in_use)
 
     def options(self, root: str, share: Share | None, *, are_needed: bool) -> dict[str, Any]:
         """Return the task options that carry the files of a directory, or {} if it is shared or cannot be sent.
@@ -49,7 +47,7 @@ class Sender:
         if not _can_send(root) or (share and share.contains(root) and share.contains(current_directory())):
             return {}
         self.sent = self.sent or SentDirectories(share)
-        options = self.sent.options(root, self._revisions.pack, self._revisions.is_readable)
+        options = self.sent.options(root, self._revisions.pack)
         self.sent.edits.keep_only(self._revisions.kept)
         return options
 

@@ -132,7 +132,7 @@ class WorkerFiles:
             self._send_report(report)
 
     def enter_program(
-        self, package: Sequence[Any], fingerprint: Sequence[Any] | None, encoded_layout: bytes | None, cwd: str
+        self, package: Sequence[Any], fingerprint: Sequence[Any] | None, encoded_layout: bytes, cwd: str
     ) -> None:
         """Fetch the driver's directory if it is missing on this host or its files differ. Blocks until done.
 
@@ -140,8 +140,8 @@ class WorkerFiles:
             package: (digest, ObjectID, original path) of the zipped directory. If files are edited, the driver sends a
                 new archive.
             fingerprint: The fields of a Fingerprint, which is used to detect outdated files. None if the package is
-                empty, or the driver runs zmesh 0.2.
-            encoded_layout: None if the task was submitted by a process that runs zmesh 0.2 or 0.3.
+                empty.
+            encoded_layout: See layout.py.
             cwd: The driver's working directory.
         """
         digest, oid, root = package
@@ -149,7 +149,7 @@ class WorkerFiles:
             return
         if self.accesses is not None:
             self.accesses.install()  # the program's directory is not among the shared ones
-        layout = layouts.decode(encoded_layout if self._program.elsewhere else None)
+        layout = layouts.decode(encoded_layout) if self._program.elsewhere else layouts.Layout()
         if shared.contains(shared.locate(root)):
             pass
         elif self._program.lacks(root):
@@ -168,7 +168,7 @@ class WorkerFiles:
             missing.place = missing.Place(root)
         if self._program.needs_substitute(cwd):
             self._use_substitute(cwd)
-        if self._serves_driver and self._program.elsewhere and encoded_layout is not None:
+        if self._serves_driver and self._program.elsewhere:
             self._watch_own_directories(root, cwd, layout)
         self._entered_program = digest, root, encoded_layout, cwd
 
@@ -204,7 +204,7 @@ class WorkerFiles:
             self._watcher.watch_own(cwd)
 
     def _replace_outdated(
-        self, package: Sequence[Any], fingerprint: outdated_files.Fingerprint | None, encoded_layout: bytes | None
+        self, package: Sequence[Any], fingerprint: outdated_files.Fingerprint | None, encoded_layout: bytes
     ) -> None:
         digest, oid, root = package
         doubtful = outdated_files.files_to_compare(root, fingerprint) if fingerprint else []
@@ -222,7 +222,7 @@ class WorkerFiles:
         if differing or self._program.uses_copy:
             self._use_copy(digest, unpacked, root, encoded_layout, link=True)
 
-    def _use_copy(self, digest: str, unpacked: str, root: str, encoded_layout: bytes | None, *, link: bool) -> None:
+    def _use_copy(self, digest: str, unpacked: str, root: str, encoded_layout: bytes, *, link: bool) -> None:
         """Run tasks in this job's copy of the driver's directory, after creating or updating it.
 
         Args:
@@ -245,10 +245,9 @@ class WorkerFiles:
                 )
 
         # Only the revisions of one driver can be compared. Without them, each package gets a copy of its own.
-        is_updated = self._serves_driver and encoded_layout is not None
-        key = archives.digest_of(os.fsencode(root if is_updated else f"{root} {digest}"))
+        key = archives.digest_of(os.fsencode(root if self._serves_driver else f"{root} {digest}"))
         copy = self._projects.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", update)
-        if is_updated:
+        if self._serves_driver:
             try:
                 with copies.locked(copy):
                     update(copy)
@@ -284,7 +283,7 @@ class WorkerFiles:
         package = self.unpacked(digest, oid)
         return self.cache.get(f"{WORK}{digest}-launcher", lambda path: copy_tree(package, path))
 
-    def _revision(self, digest: str, contents: Any, encoded_layout: bytes | None) -> str:
+    def _revision(self, digest: str, contents: Any, encoded_layout: bytes) -> str:
         """Return the unpacked files of the program. They stay until the next call. `contents` is an ID, or layers."""
 
         def assemble(path: str) -> None:

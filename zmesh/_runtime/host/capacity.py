@@ -47,10 +47,7 @@ def host_memory_share() -> float:
 
 def accelerators() -> dict[str, int]:
     """Return a resource for each GPU model in this machine, e.g. {"accelerator_type:A100": 1}."""
-    names = [name for name in gpus.installed() if name]
-    # Also offer RTX model names with spaces, which is how earlier releases spelled them.
-    names += [name.replace("-", " ") for name in names if name.startswith("RTX-")]
-    return {f"{ACCELERATOR}{name}": 1 for name in names}
+    return {f"{ACCELERATOR}{name}": 1 for name in gpus.installed() if name}
 
 
 def total_resources(settings: dict[str, Any]) -> dict[str, int]:

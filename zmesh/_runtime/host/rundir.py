@@ -25,9 +25,10 @@ import time
 from typing import Any
 
 from zmesh import _system
+from zmesh._version import __version__
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
-from zmesh._wire.versions import PROTOCOL_MAJOR, incompatible
-from zmesh.exceptions import AlreadyRunningError, ConfigError
+from zmesh._wire.versions import refusal
+from zmesh.exceptions import AlreadyRunningError, ConfigError, MeshError
 
 DETACHED_LOGS = ("detached.log", "detached.log.old")  # the current and the rotated log of detached actors' output
 TRANSIENT_JOBS = "transient-jobs"  # subdirectory for the job records that are deleted when the node exits
@@ -365,22 +366,10 @@ def running(path: str) -> dict[str, Any] | None:
     return record if record is not None and record.get("born") == _system.start_ticks(record["pid"]) != 0 else None
 
 
-def protocol_of(record: dict[str, Any]) -> int:
-    """Return the major version of the protocol that a node speaks."""
-    return int(record.get("protocol", 1))
-
-
-def mismatch(record: dict[str, Any], who: str) -> str:
-    """Return an error message if a running node uses an incompatible protocol version, or else "".
-
-    Args:
-        who: "this program" or "this command".
-    """
-    if protocol_of(record) == PROTOCOL_MAJOR:
-        return ""
-    named = "" if record["name"] == "default" else f" --node {record['name']}"
-    problem = incompatible(f"node {record['name']!r} (pid {record['pid']})", record["version"], who)
-    return f"{problem}: stop the node with `zmesh down{named}` and start it again with this version"
+def check_version(record: dict[str, Any], who: str) -> None:
+    """Raise MeshError if a running node has another version of zmesh. `who` is "this program" or "this command"."""
+    if record["version"] != __version__:
+        raise MeshError(refusal(who, __version__, f"node {record['name']!r} (pid {record['pid']})", record["version"]))
 
 
 def describe_missing(name: str) -> str:

@@ -100,12 +100,8 @@ class Bulk:
         """Run the callbacks that the transfer thread has queued for the event loop thread."""
         self._to_loop.run_pending()
 
-    def add_member(
-        self, node: NodeID, address: Address, key_id: str, *, guest: bool = False, small_chunks: bool = True
-    ) -> None:
-        """Record a node's address and server key ID.
-
-        `guest` marks a remote client's node, and `small_chunks` one that has `versions.SMALL_CHUNKS`.
+    def add_member(self, node: NodeID, address: Address, key_id: str, *, guest: bool = False) -> None:
+        """Record a node's address and server key ID. `guest` marks a remote client's node.
 
         The transfer thread is not woken, because one wake-up per member would stall a node that joins a large mesh. The
         thread empties its queue before it does anything else, and at least every CHECK_INTERVAL_S during a transfer.
@@ -113,7 +109,7 @@ class Bulk:
         tunnelled = guest or self._is_guest
 
         def add() -> None:
-            self._bulk_receiver.add_member(node, address, key_id, tunnelled=tunnelled, small_chunks=small_chunks)
+            self._bulk_receiver.add_member(node, address, key_id, tunnelled=tunnelled)
             self._bulk_server.add_member(node, is_guest=guest)
 
         self._to_bulk.stage(add)

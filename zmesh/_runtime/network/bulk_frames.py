@@ -23,7 +23,7 @@ FRAME_BYTES_MAX = 2 * CHUNK_BYTES
 MESSAGES_MAX = 32  # maximum number of messages read from one socket before moving on to the next
 
 REQUEST, CHUNK, REFERRAL, ERROR, STORE_FULL = b"R", b"C", b"S", b"E", b"F"
-SEALED_REQUEST, GRANT = b"Q", b"K"  # releases before 0.5.0 ignore these
+SEALED_REQUEST, GRANT = b"Q", b"K"
 
 REQUEST_FRAME = struct.Struct(f">c{OBJECT_ID_BYTES}sQQQ?")
 CHUNK_HEADER = struct.Struct(f">c{OBJECT_ID_BYTES}sQB")

@@ -10,7 +10,7 @@ import lz4.block
 import zmq
 
 from zmesh._core.effects import Address
-from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Measured, Receiver
+from zmesh._core.store.object_transfer import Ask, Finished, Measured, Receiver
 from zmesh._runtime.host.mailbox import Mailbox
 from zmesh._runtime.network import bulk_frames as wire
 from zmesh._runtime.network.bulk_owner import BulkOwner
@@ -89,7 +89,6 @@ class BulkReceiver:
         self._tunnelled: dict[NodeID, bool] = {}
         # Members whose transfer port is unreachable. Requests to them use the control sockets until the port responds.
         self._blocked: dict[NodeID, bool] = {}
-        self._old: dict[NodeID, None] = {}  # the members that serve only chunks of the full size
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
         self._effects: list[Ask | Finished | Measured] = []
         self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
@@ -99,10 +98,8 @@ class BulkReceiver:
 
     # Members and connections.
 
-    def add_member(self, node: NodeID, address: Address, key_id: str, *, tunnelled: bool, small_chunks: bool) -> None:
+    def add_member(self, node: NodeID, address: Address, key_id: str, *, tunnelled: bool) -> None:
         """Record or update how to reach a member."""
-        if not small_chunks:
-            self._old[node] = None
         if tunnelled:
             self._tunnelled[node] = True
             # A remote client's node reaches the mesh through one member, and may have switched to another. Requests in
@@ -120,7 +117,6 @@ class BulkReceiver:
         self._addresses.pop(node, None)
         self._key_ids.pop(node, None)
         self._tunnelled.pop(node, None)
-        self._old.pop(node, None)
         self._receiver.node_gone(node, monotonic())
         self._hang_up(node)
 
@@ -196,7 +192,7 @@ class BulkReceiver:
         local segment's memory.
         """
         is_from_guest = origin in self._tunnelled and not self._is_guest
-        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes, is_from_guest=is_from_guest)
+        chunk_bytes = self._receiver.chunk_bytes(nbytes, is_from_guest=is_from_guest)
         wire.keep_buffers()
         self._segments.expect(oid, nbytes, extent, local_segment)
         self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)

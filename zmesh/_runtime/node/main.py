@@ -47,8 +47,7 @@ from zmesh._wire.gossip import GUEST_ADDRESS
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import Trim
 from zmesh._wire.messages.store import Unmap
-from zmesh._wire.versions import PROTOCOL_MAJOR
-from zmesh.exceptions import ConfigError, NotRunningError, RemoteProtocolError, UnknownWordError
+from zmesh.exceptions import ConfigError, NotRunningError, RemoteProtocolError
 
 if TYPE_CHECKING:
     from zmesh._runtime.monitoring.dashboard import DashboardProcess
@@ -70,7 +69,6 @@ TRIM_INTERVAL_S = 0.1  # the node asks drivers and workers to free their cached 
 DIRECTORY_CHECK_INTERVAL_S = 2.0
 RESOLVE_INTERVAL_S = 2.0
 ACCEPT_RETRY_S = 1.0  # the pause after the store has failed to accept a connection
-UNKNOWN_MAX = 256  # at most this many distinct unknown message types are logged
 # If the event loop stalls for longer than this, the failure detector is told, so that it does not blame other members
 # for the heartbeats missed during the stall.
 LAG_S = 0.25
@@ -105,7 +103,7 @@ class Node:
         self.node_id = node_id
         self._me = node_peer(self.node_id)
         self.record = {"pid": os.getpid(), "node": self.node_id.hex(), "private": bool(driver), "version": __version__}
-        self.record |= {"protocol": PROTOCOL_MAJOR, "path": run_dir.path, "name": os.path.basename(run_dir.path)}
+        self.record |= {"path": run_dir.path, "name": os.path.basename(run_dir.path)}
         self.record["warning"] = descriptors.warning()
         self._run_dir = run_dir
         self._forks = forks
@@ -150,7 +148,6 @@ class Node:
             self._create_recordings(settings),
             run_dir,
         )
-        self._unknown: set[str] = set()  # unknown message codes that were logged
         self._running = True
         self._handlers = self._effect_handlers()
         if not driver or settings.get("guest"):
@@ -342,17 +339,9 @@ class Node:
         try:
             message = checked(frame)
         except RemoteProtocolError as error:
-            self._log_protocol_error(source, error)
+            log_line(f"zmesh node: {source.hex()}: {error}")
             return
         self.core.receive(source, message, monotonic())
-
-    def _log_protocol_error(self, source: PeerID, error: RemoteProtocolError) -> None:
-        # Log each unknown message type only once, because a peer with a newer release may send it often.
-        if isinstance(error, UnknownWordError):
-            if str(error) in self._unknown or len(self._unknown) >= UNKNOWN_MAX:
-                return
-            self._unknown.add(str(error))
-        log_line(f"zmesh node: {source.hex()}: {error}")
 
     def _forward(self, source: PeerID, to: PeerID, frame: bytes) -> None:
         """Forward a message for a local driver or worker that has no direct connection to the receiver."""
@@ -578,9 +567,6 @@ class Node:
             return
         try:
             message = checked(frame)
-        except UnknownWordError as error:
-            self._log_protocol_error(peer, error)
-            return
         except RemoteProtocolError as error:
             self.core.expel(peer, str(error), monotonic())
             self._run_effects()

@@ -34,12 +34,10 @@ from zmesh._runtime.node.fetched_copies import FetchedCopies
 from zmesh._runtime.node.log import log_line
 from zmesh._runtime.share import ability
 from zmesh._runtime.store.server import SegmentServer
-from zmesh._version import __version__
-from zmesh._wire import versions
 from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, Row
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages.nodes import IT_LEFT
-from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
+from zmesh.exceptions import ConfigError, RemoteProtocolError
 
 KEYRING_CHECK_INTERVAL_S = 2.0
 # After a membership change, the node waits this long before it chooses again which mesh key to listen with. Choosing
@@ -130,8 +128,6 @@ class Mesh:
         core = self._core
         meta = {
             "total": dict(core.resources.total),
-            "version": __version__,
-            "protocol": versions.PROTOCOL_MAJOR,
             "python": platform.python_version() if core.host.python else "",
             "numpy": packages.versions().get("numpy", ""),
             "host": escape_unprintable(os.uname().nodename),
@@ -302,8 +298,6 @@ class Mesh:
     def _on_gossip(self, node: NodeID, frame: bytes) -> None:
         try:
             message = GOSSIP_CODEC.decode(frame)
-        except UnknownWordError:  # ignore message types from newer releases; senders must not rely on a reply
-            return
         except RemoteProtocolError as error:
             self._on_invalid(f"from {node.hex()}: {error}")
             return
@@ -317,14 +311,10 @@ class Mesh:
         total = row.meta.get("total")
         if row.node == self._core.node or total is None:
             return
-        name = row.meta.get("host") or row.host  # earlier releases announce no name
-        host_names.remember(row.node, name, machine.format_address(row.host, row.port))
-        key_id, version = row.meta.get("key", ""), row.meta.get("version", "")
-        small_chunks = versions.supports(version, versions.SMALL_CHUNKS)
+        host_names.remember(row.node, row.meta.get("host", ""), machine.format_address(row.host, row.port))
+        key_id = row.meta.get("key", "")
         self._sockets.add_member(row.node, (row.host, row.port), key_id, row.relay)
-        self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay), small_chunks=small_chunks)
-        if total and not versions.supports(version, versions.REPEATED_ARGUMENTS):
-            self._core.clients.old_members[row.node] = None
+        self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay))
         self._choose_key_soon()
         if total and row.meta.get("files") != self.membership.me.meta["files"]:
             self._core.clients.others_lack_files = True
@@ -338,8 +328,7 @@ class Mesh:
                 "one may fail to load in the other"
             )
         if total:
-            can_share = versions.supports(version, versions.SHARED_DIRECTORIES)
-            self._core.shares.member_up(row.node, row.meta.get("mounts") == ability.FULL if can_share else None)
+            self._core.shares.member_up(row.node, row.meta.get("mounts") == ability.FULL)
         self._core.member_up(row.node, total, monotonic(), minor)
         if row.relay:  # resend unacknowledged messages, as a remote client's node may have switched relays
             self._core.links.reconnected(row.node, monotonic())
@@ -351,7 +340,6 @@ class Mesh:
             log_line(f"zmesh node: {host_names.node_text(effect.node)} at {address} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
         self._core.shares.member_down(effect.node)
-        self._core.clients.old_members.pop(effect.node, None)
         if member is not None and member.row.relay:
             host_names.forget(effect.node)
         self._detoured.discard(effect.node)
@@ -453,7 +441,7 @@ class Mesh:
             {
                 "node": row.node.hex(),
                 "name": row.name,
-                "host": row.meta.get("host") or row.host,
+                "host": row.meta.get("host", ""),
                 "state": row.state.name.lower(),
                 "address": machine.format_address(row.host, row.port),
                 "total": natural(row.meta.get("total", {})),
@@ -468,7 +456,7 @@ class Mesh:
                 "groups": loads[row.node].get("groups", []),
                 "busy": loads[row.node].get("busy", 1),
                 "problem": loads[row.node].get("problem", "") if row.alive else "",
-                "version": row.meta.get("version", ""),
+                "version": row.version,
                 "python": row.meta.get("python", ""),
                 "numpy": row.meta.get("numpy", ""),
                 "pid": row.meta.get("pid"),

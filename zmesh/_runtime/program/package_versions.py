@@ -24,7 +24,7 @@ _ACCELERATOR = r"\+(cpu|cu\d+|cuda[\d.]+|rocm[\d.]+|xpu)\b.*"  # a laptop and a 
 _PINNED = r"\s*([\w.-]+)\s*(\[.*?\])?\s*(==|~=|<|@)"
 _NAMED = r"(?:\bimport|\bfrom| -m) +(\w+(?:(?: as \w+)?, *\w+)*)"
 
-Difference = tuple[str, str, bool]  # a distribution, its version on the host, and whether a task has imported it
+Difference = tuple[str, str]  # a distribution that a task has imported, and its version on the host
 
 
 def summary() -> bytes:
@@ -93,7 +93,7 @@ class ImportWatch:
             imported = {name: own for name, own in self._unreported.items() if self._is_used(own)}
             if imported:
                 self._unreported = {name: own for name, own in self._unreported.items() if name not in imported}
-                self._report([(name, own.version, True) for name, own in imported.items()])
+                self._report([(name, own.version) for name, own in imported.items()])
 
 
 def _provides(directory: str, distribution: packages.Distribution) -> bool:
@@ -127,11 +127,9 @@ class VersionWarnings:
 
     def warning(self, host: str, differences: Sequence[Difference]) -> str:
         """Return the warning for a worker's report, or "" if it has nothing new."""
-        new = sorted(one for one in differences if host not in self._named.get((one[0], one[1]), ()))
+        new = sorted(one for one in differences if host not in self._named.get(one, ()))
         own, described, pins = packages.installed() if new else {}, [], []
-        for name, version, is_imported in new:
-            if not is_imported:  # workers of 0.4.0 report these too
-                continue
+        for name, version in new:
             other, expected = (
                 ("the program", own[name].version)
                 if name in own

@@ -38,7 +38,7 @@ from zmesh._runtime.reactor.waiter import IDLE_S, SIGNAL_S, Waiter, poll_of
 from zmesh._system import allowed_cpus, clear_wakeup, close_wakeup, open_wakeup, send_wakeup
 from zmesh._wire.codec import decode, encode
 from zmesh._wire.ids import PeerID
-from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemoteProtocolError, UnknownWordError
+from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemoteProtocolError
 
 if TYPE_CHECKING:
     from zmesh._core.roles.blocking import Blocking  # only workers load this module
@@ -265,9 +265,6 @@ class Reactor:
         """Pass a received frame to the state machine. Requires the lock."""
         try:
             message = decode(frame)
-        except UnknownWordError:
-            # Ignore message types from a later release. The sender of such a message must not depend on a reply.
-            return
         except RemoteProtocolError as error:
             self.core.effects.append(fx.Warn("connect.invalid_message", str(error)))
             return

@@ -55,12 +55,11 @@ class WorkerRoute:
         self._job = job
         self._pid = os.getpid()
         self._driver: PeerID = config.get("driver", b"")
-        self._driver_logs: bool = config.get("logs_warnings", False)  # drivers older than 0.5 do not
 
     def __call__(self, name: str, text: str, key: str) -> None:
         """Route one warning. Thread-safe."""
         is_sent = False
-        if self._driver_logs and os.getpid() == self._pid:
+        if self._driver and os.getpid() == self._pid:
             with contextlib.suppress(MeshError):  # the worker has disconnected
                 self._send_soon(Warned(self._driver, name, text, key))
                 is_sent = True

@@ -12,13 +12,11 @@ import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.digest import blake2b
 from zmesh._core.records import Entry
-from zmesh._runtime.session import earlier_workers
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.session.sent_classes import Group, SentClasses, pickle_classes
 from zmesh._runtime.values.change_detection import CapturedGlobals
-from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, PROCESS, THREAD, ClassVersions
+from zmesh._runtime.values.state import PROCESS, THREAD, ClassVersions
 from zmesh.exceptions import SerializationError, StoreFullError
 
 if TYPE_CHECKING:
@@ -117,7 +115,7 @@ class ClassUpdates:
         if None in inherited:
             changed, unchecked = sent.check_all({cls for group in digests for cls in group.members()})
             if changed:
-                updates.append(self._update(changed, is_for_actor=versions is None))
+                updates.append(self._update(changed))
             if unchecked:
                 updates.append(self._update(dict.fromkeys(unchecked, b"large"), problem=_TOO_LARGE))
         return updates
@@ -127,35 +125,24 @@ class ClassUpdates:
         return update.forwarded
 
     def _update(
-        self,
-        digests: dict[type[Any], bytes],
-        *,
-        omitted: frozenset[Any] = frozenset(),
-        problem: str = "",
-        is_for_actor: bool = False,
+        self, digests: dict[type[Any], bytes], *, omitted: frozenset[Any] = frozenset(), problem: str = ""
     ) -> Any:
         """Return the ref of an update for these classes.
 
         Args:
             omitted: Large variables that the stored values have, and that have not changed.
             problem: If given, the update only reports this.
-            is_for_actor: Whether the update applies to objects of unknown origin, such as an actor's own results.
         """
         members = list(digests)
-        key: list[object] = [*digests.values(), omitted, is_for_actor]
+        key: list[object] = [*digests.values(), omitted]
         group, put = self.sent.group_of(members), self._session.values.put
         ref, stored_key = group.update
         if stored_key != key:
             from zmesh._runtime.values.updates import ClassUpdate  # few drivers need it
 
             identities = [PROCESS.by_value_classes[cls] for cls in members]
-            # A worker that replaces whole classes needs all variables, and would reset an actor's state.
-            nodes = self._session.status(brief=True).get("members", ()) if omitted else ()
-            omitted = frozenset() if any(map(earlier_workers.replaces_classes, nodes)) else omitted
             try:
                 update = ClassUpdate(identities, problem) if problem else _pickled(identities, members, omitted)
-                if omitted or is_for_actor:
-                    update.earlier = identities, earlier_workers.PROBLEM
                 ref = put(update)
             except (SerializationError, StoreFullError) as error:  # the call may not even use the classes
                 ref = put(ClassUpdate(identities, f"its current version cannot be sent: {error}"))
@@ -181,13 +168,7 @@ def _pickled(identities: list[str], members: list[type[Any]], omitted: frozenset
     captured = CapturedGlobals()
     with THREAD.using(omitted=omitted):
         parts = pickle_classes(members, captured)
-    is_reusable = (
-        captured.is_constant() and not captured.refs and len(parts) == 1 and len(parts[0]) <= CAPSULE_BYTES_MAX
-    )
-    changed = earlier_workers.changed_variables(members, captured)
-    update = ClassUpdate(identities, "", parts, captured.refs, is_reusable, changed)
-    update.digest = blake2b(parts[0], digest_size=16).digest()  # the versions in the pickle cover its buffers
-    return update
+    return ClassUpdate(identities, "", parts, captured.refs)
 
 
 def recorded_by(refs: Iterable[object]) -> list[ClassVersions]:

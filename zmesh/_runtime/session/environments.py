@@ -17,7 +17,6 @@ from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
-from zmesh._wire import versions
 from zmesh.exceptions import StoreFullError
 
 if TYPE_CHECKING:
@@ -245,18 +244,13 @@ class Environments:
         """The caller must hold `_packing`."""
         from zmesh._runtime.files.sender import Sender
 
-        self._sender = self._sender or Sender(self._store, self._reads_layers, self._revisions_in_use)
+        self._sender = self._sender or Sender(self._store, self._revisions_in_use)
         return self._sender
 
     def _store(self, archive: bytes) -> ObjectRef[Any]:
         ref: ObjectRef[Any] = self._session.values.put(archive)
         self._session.promote([ref._entry])
         return ref
-
-    def _reads_layers(self) -> bool:
-        members = self._session.status(None, brief=True)["members"]
-        live = [member for member in members if member["state"] not in ("dead", "left")]
-        return all(versions.supports(member["version"], versions.LAYERED_PACKAGES) for member in live)
 
     def _revisions_in_use(self) -> set[str]:
         return self._session.tasks.revisions_in_use()

@@ -46,10 +46,7 @@ class Channel:
         self._replies: dict[int, RawReply | None] = {}  # by request number; None until the reply arrives
         self.socket: Any = None  # None before `open`
         self.capacity_bytes = 0  # capacity of the store; 0 before `open`
-        # Segments up to this size are slots in shared files (arenas). It is 0 if the node runs zmesh 0.2.0, which has
-        # no arenas.
-        self.packed_bytes_max = 0
-        self.accepts_locks = False  # whether the node accepts a lifeline that is not a pipe
+        self.packed_bytes_max = 0  # segments up to this size are slots in shared files (arenas); 0 before `open`
 
     def begin(self, peer: PeerID) -> None:
         """Set the PeerID under which this process connects."""
@@ -77,8 +74,8 @@ class Channel:
                     ) from error
                 self.socket = channel
                 fields, _ = self._request(protocol.HelloRequest(self._peer))
-                hello = protocol.decode_hello_reply(fields)
-                self.packed_bytes_max, self.accepts_locks = hello.packed_bytes_max, hello.accepts_locks
+                hello = protocol.HelloReply(*fields)
+                self.packed_bytes_max = hello.packed_bytes_max
                 # Set last, because a nonzero value marks the channel as open.
                 self.capacity_bytes = hello.capacity_bytes
             except BaseException:  # including KeyboardInterrupt; the next call connects again
@@ -109,7 +106,7 @@ class Channel:
         except (OSError, ValueError, IndexError, TypeError) as error:
             # The node may be suspended rather than dead. When it resumes and finds the connection closed, it would free
             # memory that this process still reads, so tell it to keep that memory.
-            if self.packed_bytes_max:
+            if self.capacity_bytes:
                 self.send_lifeline([])
             self.socket.close()
             raise NodeDiedError(

@@ -511,8 +511,7 @@ class Store:
         self._channel.open()
         with self._lock:  # waits until any running `unmap` has sent its notices
             unmaps = self._unmaps
-        request = protocol.OpenRequest(segment, accepts_slots=bool(self._channel.packed_bytes_max))
-        fields, fds = self._channel.request(request)
+        fields, fds = self._channel.request(protocol.OpenRequest(segment))
         reply = protocol.decode_open_reply(fields)
         if isinstance(reply, protocol.OpenFailedReply):
             kind, reason = reply.kind, reply.reason
@@ -570,7 +569,7 @@ class Store:
 
     def _leave(self) -> None:
         """Tell the node that this process is done with all segments except those still in use. Requires the lock."""
-        if self._channel.packed_bytes_max:
+        if self._channel.capacity_bytes:
             known = itertools.chain(list(self._pins), self._slabs, *self._allocating.values())
             if busy := list(filter(self._is_busy, known)):
                 self._extend_leases()
@@ -582,9 +581,9 @@ class Store:
 
         The node receives a lifeline, and keeps the segments until that is released. Takes no lock.
         """
-        if self._channel.packed_bytes_max and self._channel.socket.fileno() >= 0 and not self._arenas.lifeline:
+        if self._channel.capacity_bytes and self._channel.socket.fileno() >= 0 and not self._arenas.lifeline:
             try:
-                watched, holder = lifelines.create(as_pipe=not self._channel.accepts_locks)
+                watched, holder = lifelines.create()
             except OSError:
                 self._channel.send_lifeline([])
                 return

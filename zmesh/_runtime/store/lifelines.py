@@ -2,7 +2,7 @@
 
 A lifeline has a holder and a watched descriptor. Forked children inherit the holder, and the lifeline is released when
 every process has deleted its holder, exited or run another program. Closing all descriptors, as a daemon does, releases
-only the simpler kind, a pipe. That kind is for nodes of zmesh 0.3.0, and for systems that cannot create the other.
+only the simpler kind, a pipe. That kind is for systems that cannot create the other.
 """
 
 import contextlib
@@ -20,12 +20,11 @@ class Descriptor(io.FileIO):
     __del__ = io.FileIO.close  # close silently; FileIO's own finalizer would emit a ResourceWarning
 
 
-def create(*, as_pipe: bool = False) -> tuple[Descriptor, object]:
+def create() -> tuple[Descriptor, object]:
     """Return the descriptor to watch, and the holder. Raises OSError if there are too many open files."""
-    if not as_pipe:
-        with contextlib.suppress(OSError):
-            watched, holder = _system.open_lifeline()
-            return Descriptor(watched), holder
+    with contextlib.suppress(OSError):
+        watched, holder = _system.open_lifeline()
+        return Descriptor(watched), holder
     read_end, write_end = os.pipe()
     return Descriptor(read_end), Descriptor(write_end, "w")
 

@@ -2,7 +2,7 @@
 
 A request is the msgpack array `[number, verb, subject]`, and its reply is `[number, *fields]`. A notice is a request
 that gets no reply; its number is 0. Replies have no type tag, so the client decodes each according to the request that
-it sent. Clients and nodes of different releases exchange these messages; see docs/internals/protocol.md.
+it sent.
 """
 
 from typing import Any
@@ -43,9 +43,6 @@ class OpenRequest:
     """Open a segment for reading. Reply: FileReply, SlotsReply or OpenFailedReply."""
 
     segment: int
-    # Whether the reply may be a SlotsReply. False if either side runs zmesh 0.2.0; a segment that shares its file with
-    # others is then sent as a copy.
-    accepts_slots: bool
 
 
 @dataclass(slots=True)
@@ -98,7 +95,7 @@ def encode_request(number: int, request: Request) -> bytes:
         case AllocateRequest():
             return _pack(number, "allocate", [request.first, request.size, request.count])
         case OpenRequest():
-            return _pack(number, "lease" if request.accepts_slots else "open", request.segment)
+            return _pack(number, "open", request.segment)
         case UnregisterNotice():
             return _pack(number, "unregister", request.segments)
         case ClosedNotice():
@@ -108,7 +105,7 @@ def encode_request(number: int, request: Request) -> bytes:
         case KeepNotice():
             return _pack(number, "keep", request.segments)
         case LeaveNotice():
-            return _pack(number, "leave", [None])
+            return _pack(number, "leave", None)
         case LifelineNotice():
             return _pack(number, "lifeline", None)
 
@@ -128,8 +125,8 @@ def decode_request(data: bytes) -> tuple[int, Request]:
         case "allocate" if type(subject) is list and all(type(field) is int and field > 0 for field in subject):
             first, size, count = subject
             return number, AllocateRequest(first, size, count)
-        case "open" | "lease" if type(subject) is int:
-            return number, OpenRequest(subject, accepts_slots=verb == "lease")
+        case "open" if type(subject) is int:
+            return number, OpenRequest(subject)
         case "unregister" if type(subject) is list:
             return number, UnregisterNotice(subject)
         case "closed" if type(subject) is list:
@@ -154,10 +151,7 @@ class HelloReply:
     """The limits of the store."""
 
     capacity_bytes: int
-    # Segments up to this size share files (arenas). A zmesh 0.2.0 node has no arenas, and omits this field.
-    packed_bytes_max: int = 0
-    # Whether a lifeline may be a locked file. A zmesh 0.3.0 node accepts only a pipe, and omits this field.
-    accepts_locks: bool = False
+    packed_bytes_max: int  # segments up to this size share files (arenas)
 
 
 class RegisteredReply:
@@ -207,7 +201,7 @@ def encode_reply(number: int, reply: Reply) -> bytes:
     """Return the bytes of the reply to the request with this number."""
     match reply:
         case HelloReply():
-            return _pack(number, reply.capacity_bytes, reply.packed_bytes_max, reply.accepts_locks)
+            return _pack(number, reply.capacity_bytes, reply.packed_bytes_max)
         case RegisteredReply():
             return _pack(number)
         case SlotsReply():
@@ -218,11 +212,6 @@ def encode_reply(number: int, reply: Reply) -> bytes:
             return _pack(number, reply.used_bytes, reply.capacity_bytes, reply.segment_count, reply.reason)
         case OpenFailedReply():
             return _pack(number, reply.kind, reply.reason)
-
-
-def decode_hello_reply(fields: list[Any]) -> HelloReply:
-    """Decode the reply to a HelloRequest, ignoring fields that a later release has added."""
-    return HelloReply(*fields[:3])
 
 
 def decode_allocation_reply(fields: list[Any]) -> RegisteredReply | SlotsReply | NoSpaceReply:

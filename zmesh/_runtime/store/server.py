@@ -32,7 +32,7 @@ from zmesh._runtime.store import protocol
 from zmesh._runtime.store.channel import receive
 from zmesh._runtime.store.extents import Extent, Extents
 from zmesh._runtime.store.leases import LIFELINE_MISSING, Leases, Lessee
-from zmesh._runtime.store.spill_files import SpillDisk, Spilled, restore
+from zmesh._runtime.store.spill_files import SpillDisk, Spilled
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages.store import FULL, GONE
 
@@ -436,7 +436,7 @@ class SegmentServer:
             case protocol.HelloRequest() if not peer and request.peer.startswith(self._node):
                 connection.peer = lessee.peer = request.peer
                 capacity_bytes, packed_bytes_max = self.accounting.capacity_bytes, self._extents.packed_bytes_max
-                hello = protocol.HelloReply(capacity_bytes, packed_bytes_max, accepts_locks=True)
+                hello = protocol.HelloReply(capacity_bytes, packed_bytes_max)
                 self._reply(connection, number, hello)
             case protocol.RegisterRequest() if peer and request.segment not in self._segments:
                 if fds and not _system.is_sealed(fds[0]):
@@ -445,7 +445,7 @@ class SegmentServer:
             case protocol.AllocateRequest() if peer:
                 self._allocate(connection, number, request.first, request.size, request.count)
             case protocol.OpenRequest() if peer:
-                self._open(connection, number, request.segment, accepts_slots=request.accepts_slots)
+                self._open(connection, number, request.segment)
             case protocol.UnregisterNotice():
                 self._unregister(connection, request.segments)
             case protocol.ClosedNotice() if peer:
@@ -563,7 +563,7 @@ class SegmentServer:
                 extents[segment] = extent
         return extents
 
-    def _open(self, connection: _Connection, number: int, segment: int, *, accepts_slots: bool) -> None:
+    def _open(self, connection: _Connection, number: int, segment: int) -> None:
         """Reply to an OpenRequest, restoring the segment from disk if needed. Send a copy if the store is full."""
 
         def opened(failure: str, detail: str) -> None:
@@ -575,10 +575,8 @@ class SegmentServer:
                 self._reply(connection, number, protocol.OpenFailedReply(failure, detail))
             elif self._extent_of(segment).arena is None:
                 self._send_file(connection, number, self._extent_of(segment))
-            elif accepts_slots:
-                self._lease(connection, number, self._with_neighbours(segment, connection.peer))
             else:
-                self._copy(connection, number, self._segments[segment])
+                self._lease(connection, number, self._with_neighbours(segment, connection.peer))
 
         if self._is_quicker_to_copy(segment):
             self._copy(connection, number, self._segments[segment])
@@ -633,10 +631,8 @@ class SegmentServer:
 
         source, record.was_copied = record.extent or record.file, True
         assert source is not None
-        if self._disk is None:
-            copied(*restore(source, copy, ""))
-        else:
-            self._disk.read(source, copy, copied)
+        assert self._disk is not None
+        self._disk.read(source, copy, copied)
 
     @staticmethod
     def _reply(connection: _Connection, number: int, reply: protocol.Reply, fds: Collection[int] = ()) -> None:

@@ -1,6 +1,6 @@
 """Pickles plain NumPy arrays with their dtype as a string, which saves 40 % of the time to pickle and load one.
 
-The pickle calls the same function as NumPy's own pickle does, so a process of any release can load it.
+The pickle calls the same function as NumPy's own pickle does.
 """
 
 import functools

@@ -21,7 +21,7 @@ from contextlib import AbstractContextManager
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
-from zmesh._base.pickling import CachedFunction, Call, LimitedFile, name_or
+from zmesh._base.pickling import CachedFunction, Call, LimitedFile
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
@@ -49,11 +49,6 @@ from zmesh._runtime.values.state import Pool as Pool
 _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
 # These attributes are not pickled, because `lru_cache` sets them when the receiver wraps the function again.
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
-# Earlier releases must load these pickles too. For them, this registration does nothing, and nor does `slice`.
-_HAS_VERSIONS: registrations.Registration = id, ()
-_RECEIVE = name_or(__name__, "_receive", slice)
-_WATCH = name_or(__name__, "_watch", slice)
-_receive = merging.receive
 
 # Keep these aliases: existing pickles on disk refer to the functions by these names.
 _make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
@@ -144,7 +139,7 @@ def _dump(mixin: type, value: Any, out_of_band: bool, *arguments: Any) -> tuple[
             renewed = {name for function in pickler.generators for name in assigned_names(function.__code__)}
             renewed |= (THREAD.pool or Pool()).used_by_initializer
             if generators := list(surprises.unseeded_generators(pickler.generators, renewed)):
-                _continue(file, pickler, _after(Call(operator.call, _WATCH, generators), value))
+                _continue(file, pickler, _after(Call(_watch, generators), value))
         if pickler.versioned:
             _continue(file, pickler, pickler.with_versions(value))  # the versions are known only now
         return file.getvalue(), buffers, pickler
@@ -242,7 +237,7 @@ class _Pickler:
         """Wrap a value that was just pickled, so that the receiver learns the versions of its classes."""
         attributes = {cls: classes.flatten(*parts) for cls, parts in self.versioned.items()}
         manifest = versions.describe(attributes, self._functions, self._captured.variables if self._captured else [])
-        return _after(Call(operator.call, _RECEIVE, value, self.versioned, manifest), value)
+        return _after(Call(merging.receive, value, self.versioned, manifest), value)
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         shares = self._shares and type(value) is types.FunctionType
@@ -340,13 +335,14 @@ class _Pickler:
         table = PROCESS.class_tables.get(cls)
         if table is not None and THREAD.omitted:
             attributes = {k: v for k, v in attributes.items() if (k, table.get(k)) not in THREAD.omitted}
-        # A class that arrived without versions, as from an earlier release, is passed on without them.
+        # A class that arrived without versions, as from a file, is passed on without them.
+        set_state: Any = _set_class_state
         if self._pool is None and self._reducer is None and (table is not None or not classes.is_received(cls)):
             self.versioned[cls], self._shares = (attributes, recipe.members), True
-            registered.append(_HAS_VERSIONS)
+            set_state = _set_versioned_class_state
         digests = self._versions_of(attributes) if self._pool is not None else None
         state = attributes, recipe.members, digests, registered
-        return classes.make_class, (recipe.create, recipe.arguments), state, None, None, _set_class_state
+        return classes.make_class, (recipe.create, recipe.arguments), state, None, None, set_state
 
     def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:
         """Return a digest of each value, from which a pool worker learns that it has changed."""
@@ -442,7 +438,15 @@ def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> 
     return descendants
 
 
-def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
+_ClassState = tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]
+
+
+def _set_versioned_class_state(cls: type[Any], state: _ClassState) -> None:
+    """Like `_set_class_state`, in a pickle that ends with the versions of the class's variables."""
+    _set_class_state(cls, state, has_versions=True)
+
+
+def _set_class_state(cls: type[Any], state: _ClassState, has_versions: bool = False) -> None:
     """Set the attributes of an unpickled class, unless this process defined the class and may have newer values."""
     attributes, members, digests, registered = state
     if classes.is_received(cls):
@@ -450,7 +454,7 @@ def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str,
         for subclass in attributes.pop("_abc_impl", ()):  # cloudpickle lists the virtual subclasses under this name
             cls.register(subclass)
         if digests is None:
-            definitions.fill_class(cls, classes.flatten(attributes, members), _HAS_VERSIONS in registered)
+            definitions.fill_class(cls, classes.flatten(attributes, members), has_versions)
         else:
             pool_globals.fill_class(cls, classes.flatten(attributes, members), digests)
         for register, arguments in registered:
@@ -458,7 +462,7 @@ def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str,
 
 
 def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]]) -> None:
-    """Like `_set_class_state`, for a class in a stored pickle that an earlier release wrote (format version 1)."""
+    """Like `_set_class_state`, for a class in a stored pickle of format 1."""
     _, (attributes, _), members = state
     _set_class_state(cls, (attributes, members, None, ()))
 

@@ -55,14 +55,14 @@ def _apply(update: ClassUpdate, value: Any, loaded: list[type[Any]]) -> str:
     """Update the classes that were just loaded with `value`. Return the problem, if any."""
     if PROCESS.last_update == (update.digest, *map(id, loaded), PROCESS.variable_changes):
         return ""
-    (blob, *buffers), *_ = update.content
+    blob, *buffers = update.parts
     buffers = list(map(bytearray, buffers)) if definitions.is_loading_private() else buffers
     try:
         with THREAD.using(is_updating=True):
             _, source = definitions.load(lambda: pickle.loads(blob, buffers=buffers), is_private=False)
     except Exception as error:  # the cause may be one of the other classes, which the call does not use
         return f"its current version cannot be loaded: {error!r}"
-    # The pickles of earlier releases have no versions. Their values count as old, and their updates as new.
+    # Classes that were loaded from a file have no versions. Their values count as old, and their updates as new.
     unversioned = {cls: classes.attributes_of(cls) for cls in loaded if cls not in PROCESS.class_tables}
     PROCESS.class_tables.update(versions.track(unversioned, {}))
     source.tables = source.tables or versions.track(source.classes, {}, ((math.inf,),))

@@ -3,7 +3,6 @@
 import copyreg
 import functools
 import importlib
-import operator
 import struct
 import sys
 import types
@@ -12,7 +11,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._base.pickling import REDUCERS, Call, DispatchTable, name_or
+from zmesh._base.pickling import REDUCERS, DispatchTable
 from zmesh._runtime.values import slices
 from zmesh._runtime.values.state import PROCESS, SentinelKey
 
@@ -29,8 +28,6 @@ _SINGLETONS = _GENERATORS | {
     ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
 }
-# An earlier release lacks `load_sentinel`. It calls `{}.get` instead, which returns the fallback.
-_LOAD_SENTINEL = name_or(__name__, "load_sentinel", Call(getattr, {}, "get"))
 
 
 def plain_table() -> DispatchTable:
@@ -43,7 +40,7 @@ def plain_table() -> DispatchTable:
     if sources != (len(sys.modules), copyreg.dispatch_table, REDUCERS):
         sources = len(sys.modules), dict(copyreg.dispatch_table), dict(REDUCERS)
         merged = slices.reducers() | sources[1] | sources[2]
-        merged[object] = functools.partial(_reduce_sentinel, is_plain=True)
+        merged[object] = _reduce_sentinel
         for cls in filter(None, (getattr(sys.modules.get(module), name, None) for module, name in _SINGLETONS)):
             merged[cls] = functools.partial(_reduce_possible_singleton, merged.get(cls))
         PROCESS.merged_reducers = sources, merged
@@ -133,7 +130,7 @@ def _is_at(value: Any, location: tuple[str, str] | None) -> bool:
     return getattr(sys.modules.get(module), attribute, None) is value
 
 
-def _reduce_sentinel(sentinel: object, *, stored: bool = False, is_plain: bool = False) -> Any:
+def _reduce_sentinel(sentinel: object, *, stored: bool = False) -> Any:
     from zmesh._runtime.values import sentinels  # few processes need it
 
     _, module, name = key = sentinels.key_of(sentinel)
@@ -142,15 +139,13 @@ def _reduce_sentinel(sentinel: object, *, stored: bool = False, is_plain: bool =
         return NotImplemented
     if stored:
         return load_sentinel, ((b"", module, name),)
-    is_imported = not is_plain and module != "__main__" and _is_at(sentinel, (module, name))
-    return operator.call, (_LOAD_SENTINEL, key, Call(attribute_of, module, name) if is_imported else Call(object))
+    return load_sentinel, (key,)
 
 
-def load_sentinel(key: SentinelKey, fallback: object = None) -> object:
-    """Unpickle a sentinel. Only earlier releases use `fallback`, which is what their own pickles would contain."""
+def load_sentinel(key: SentinelKey) -> object:
+    """Unpickle a sentinel."""
     from zmesh._runtime.values import sentinels
 
-    del fallback
     return sentinels.load(key)
 
 

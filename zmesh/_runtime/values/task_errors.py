@@ -60,7 +60,7 @@ def unpack_error(blob: bytes) -> BaseException:
         `__cause__` holds the task's traceback.
     """
     try:
-        # `*_` skips the argument types, which errors from earlier releases do not have.
+        # `*_` skips the argument types, which stored errors of format 1 do not have.
         name, text, function, pid, traceback_text, *_, pickled = msgpack.unpackb(blob)
         traceback_text = re.sub(_FRAME, _with_source, traceback_text)
         cause = _loaded_error(pickled)

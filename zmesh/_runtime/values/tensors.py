@@ -1,8 +1,7 @@
 """Pickles the CPU storage of a torch tensor as an out-of-band buffer, like an array.
 
 torch itself calls `torch.save` for each storage, which copies the data several times. Only the storage is replaced
-here, so torch still rebuilds dtypes, strides, subclasses and autograd flags. The pickle refers to no zmesh code, so
-workers of any release can load the tensor.
+here, so torch still rebuilds dtypes, strides, subclasses and autograd flags. The pickle refers to no zmesh code.
 
 By default, the reader copies the data into a new tensor, because torch cannot resize a tensor whose memory it did not
 allocate. Setting one of SHARE_VARIABLES to 1 makes large tensors use the shared memory directly.

@@ -30,7 +30,7 @@ class Finder:
 
 def main() -> None:
     """Check that this interpreter can run a worker. If `sys.argv[2]` contains worker settings, start the worker."""
-    version, home, node_path, descriptors = json.loads(sys.argv[1])
+    zmesh_version, version, home, node_path, descriptors = json.loads(sys.argv[1])
     if list(sys.version_info[:2]) != version:
         major, minor = version
         sys.exit(f"it is Python {sys.version.split()[0]}, but the node runs {major}.{minor}")
@@ -41,6 +41,7 @@ def main() -> None:
         sys.exit("the command must pass its open file descriptors on to Python")
     sys.meta_path[:] = [Finder(("zmesh",), [home]), *sys.meta_path, Finder(DEPENDENCIES, node_path)]
     interpreter = importlib.import_module("zmesh._runtime.worker.interpreter")
+    interpreter.check_version(zmesh_version)
     if sys.argv[2:]:
         interpreter.main(is_launched=True)
     print(interpreter.READY)

@@ -174,7 +174,7 @@ class Environment:
             except Exception as error:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
-    def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None, layout: bytes | None) -> None:
+    def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None, layout: bytes) -> None:
         """See `WorkerFiles.enter_program`."""
         self.files.enter_program(package, fingerprint, layout, os.fsdecode(self._config.get("cwd", package[-1])))
 

@@ -27,6 +27,8 @@ from zmesh._runtime.worker.forkserver import WorkerStart, run_and_exit
 from zmesh._runtime.worker.main import Worker, make_worker
 from zmesh._runtime.worker.package_fetch import fetch_in_child
 from zmesh._runtime.worker.virtual_environments import TAIL_CHARS
+from zmesh._version import __version__
+from zmesh._wire.versions import refusal
 from zmesh.exceptions import MeshError
 
 PROBE_TIMEOUT_S = 60.0
@@ -34,7 +36,7 @@ LAUNCHER_TIMEOUT_S = 1800.0  # long, because a launcher such as `uv run` may ins
 READY = "zmesh: the worker can start"
 
 # Import zmesh and its dependencies from the node's import path, regardless of PYTHONPATH.
-_IMPORT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.worker.interpreter import main"
+_IMPORT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.worker.interpreter import check_version, main"
 
 
 def run(worker: Worker, start: WorkerStart) -> None:
@@ -48,7 +50,7 @@ def run(worker: Worker, start: WorkerStart) -> None:
 
 def _exec(worker: Worker, start: WorkerStart) -> str:
     """Exec a new interpreter with the worker's environment variables. On failure, return an error message."""
-    python, code = [sys.executable, "-P", "-c"], _IMPORT.format(path=sys.path)
+    python, code = [sys.executable, "-P", "-c"], f"{_IMPORT.format(path=sys.path)}; check_version({__version__!a})"
     variables = os.environ | (start.variables or {})
     problem = f"runtime_env: Python does not start with the env_vars {start.variables}"
     # Try the interpreter in a child process first. If the worker itself died at startup, it could not report why.
@@ -66,7 +68,9 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
     launcher = Launcher(*json.loads((start.variables or {})[LAUNCHER]))
     problem = redact(f"runtime_env: py_executable {launcher.command!r} does not start a worker")
     folder, descriptors = os.path.dirname(__file__), start.boxes.descriptors
-    requirements = json.dumps([sys.version_info[:2], os.path.normpath(f"{folder}/../../.."), sys.path, descriptors])
+    requirements = json.dumps(
+        [__version__, sys.version_info[:2], os.path.normpath(f"{folder}/../../.."), sys.path, descriptors]
+    )
     # As in Ray, the command is run by a shell, with the worker's script appended. `env` lets the command begin with
     # NAME=VALUE assignments.
     command = [
@@ -116,6 +120,12 @@ def _prepare_exec(worker: Worker, start: WorkerStart) -> str:
         os.set_inheritable(fd, True)
     state = [worker.core.node.hex(), worker.directory, start.peer.hex(), start.slot, start.boxes.slots, os.getppid()]
     return json.dumps([*state, start.boxes.descriptors, *shared.view])
+
+
+def check_version(of_node: str) -> None:
+    """In a new interpreter, exit if the node's installation has been replaced by another version since it started."""
+    if of_node != __version__:
+        sys.exit(refusal("a new worker", __version__, "its node", of_node))
 
 
 def main(*, is_launched: bool = False) -> None:

@@ -416,7 +416,7 @@ class Worker:
         ):
             self._modules, self._checks_host = outdated_modules.watch(modules), True
         if program is not None:
-            fingerprint, layout = spec.options.get("fingerprint"), spec.options.get("layout")
+            fingerprint, layout = spec.options.get("fingerprint"), spec.options["layout"]
             self.environment.enter_program(program, fingerprint, layout)
             program = {"program": program, "fingerprint": fingerprint, "layout": layout, "modules": modules}
         if description is not None:

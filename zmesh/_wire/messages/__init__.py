@@ -10,8 +10,7 @@ Messages for a peer on another host are routed through both nodes: a PeerID begi
 nodes are connected by reliable links (_core/links/reliable_link.py). A worker (the thief) can therefore run the tasks
 of a remote client (the victim).
 
-A *client* is a process that may submit tasks: a driver or a worker. New fields are always added at the end of a message
-and have a default, so that a process of an older minor version can still read the fields that it knows.
+A *client* is a process that may submit tasks: a driver or a worker.
 """
 
 from zmesh._wire.messages.actors import *

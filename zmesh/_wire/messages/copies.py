@@ -6,13 +6,12 @@ from zmesh._wire.schema import Count, message
 
 
 class CopyEvent(IntEnum):
-    """What a worker reports. Messages contain it as a plain integer, and a driver ignores values that it lacks."""
+    """What a worker reports. Messages contain it as a plain integer."""
 
     OPENED = 0  # `path` is the copy, if any, and `detail` the program's directory, or empty for a `working_dir`
     WRITTEN = 1  # `path` is the copy, and `detail` one name that differs from what was sent
     WRITTEN_OUTSIDE = 2  # `path` was written below `detail`, a directory of the host's own
     CLOSED = 3  # the worker is exiting, and has reported all that it found
-    # Only workers of 0.4.0 send 4 and 5, which are ignored.
     VARIABLE_READ = 6  # `path` is the name of a variable of the program's shell that differs on this host
     WRITTEN_ELSEWHERE = 7  # `path` is a file outside the program's directory, and `detail` a JSON list of stamps
     LISTED = 8  # `path` is a directory as the program would name it, and `detail` a Listing as JSON
@@ -32,7 +31,7 @@ class CopyEvent(IntEnum):
 class CopyReport:
     """Worker to its node and driver: the worker runs tasks in a copy of the driver's files, found a write, or exits.
 
-    It is sent only to the `driver` in the job's configuration. Drivers older than 0.4 do not set that.
+    It is sent only to the `driver` in the job's configuration.
     """
 
     event: Count

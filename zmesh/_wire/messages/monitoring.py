@@ -21,7 +21,7 @@ def _are_filters(value: Any) -> bool:
 
 Time = Annotated[float, _is_time]
 
-# The value type of each query filter. Unknown filters are ignored, since a newer release may send them.
+# The value type of each query filter. Unknown filters are ignored.
 _FILTER_TYPES: dict[str, Any] = {
     "actor": bytes,
     "before": Annotated[float, lambda value: type(value) in (float, int)],  # only output printed before this time

@@ -3,10 +3,11 @@
 from typing import Annotated, Any
 
 from zmesh._base.dataclass import field
+from zmesh._version import __version__
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages.monitoring import is_metric_row
 from zmesh._wire.schema import COUNT_MAX, Count, Empty, Shape, message
-from zmesh._wire.versions import PROTOCOL_MAJOR as PROTOCOL_MAJOR
+from zmesh._wire.versions import PROTOCOL
 
 # Groups of member states, by the names that status reports use; see MemberState in _wire/gossip.py.
 ACTIVE_STATES = frozenset(("alive", "suspect"))  # members that take new work
@@ -25,14 +26,14 @@ class Hello:
 
     `config` contains a driver's settings, which workers apply before they run the driver's code. Its keys are `{"cwd",
     "sys_path", "owners", "files", "argv", "environment", "inherited", "logging", "python", "namespace", "preload",
-    "driver"}`. `major` is the protocol version, and `version` is the zmesh version.
+    "driver"}`. `version` is the version of zmesh, which must be the node's.
     """
 
     kind: str
     pid: Annotated[int, range(1, COUNT_MAX)]
     config: dict[str, Any] = field(default_factory=dict)
-    major: int = PROTOCOL_MAJOR
-    version: str = ""
+    protocol: int = PROTOCOL
+    version: str = __version__
 
 
 @message(1)
@@ -63,11 +64,11 @@ class Goodbye:
 class PackageVersions:
     """Worker to driver: distributions whose versions on the worker's host differ from the driver's.
 
-    Each item of `differences` is `[name, version, imported]`, where `imported` says whether a task has imported it.
+    Each item of `differences` is `[name, version]` of one that a task has imported.
     """
 
     host: str
-    differences: list[tuple[str, str, bool]]
+    differences: list[tuple[str, str]]
 
 
 @message(98)
@@ -294,14 +295,12 @@ class MembersChanged:
 
     `totals` lists the resources of each live member, starting with the client's own node. `others_lack_files` is true
     if some member runs on another host, in a container or as another user. `hosts` lists `[NodeID, host name]`.
-    `reads_repeated` says whether all workers can read arguments that refer to parts of an earlier call's.
     `addresses` lists `[NodeID, HOST:PORT]` of the nodes that share a host name.
     """
 
     totals: list[Shape]
     others_lack_files: bool = False
     hosts: list[tuple[NodeID, str]] = field(default_factory=list)
-    reads_repeated: bool = False
     addresses: list[tuple[NodeID, str]] = field(default_factory=list)
 
 

@@ -293,7 +293,7 @@ class Seek:
 
 @message(89)
 class AskReplica:
-    """Node to node: ask for the location of a replica. The reply is ReplicaAt."""
+    """Node to node: ask for the location of a replica. The reply is ReplicaAt or SmallReplica."""
 
     oid: ObjectID
 

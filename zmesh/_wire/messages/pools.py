@@ -89,7 +89,7 @@ class PoolRequest:
 
 @message(125)
 class PoolReply:
-    """Node to client: the reply to PoolRequest. `pools` lists the fields of each Pool, up to `why`.
+    """Node to client: the reply to PoolRequest. `pools` lists the fields of each Pool.
 
     If `ask` is set, the client must send its request to that node, which is the pool's leader. If there is no leader,
     `error` gives the reason.

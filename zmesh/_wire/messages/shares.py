@@ -1,4 +1,4 @@
-"""The messages of shared directories; see docs/internals/share.md. Nodes before 0.5 know none of them."""
+"""The messages of shared directories; see docs/internals/share.md."""
 
 from typing import Any
 

@@ -17,7 +17,6 @@ from zmesh._wire.schema import (
     Count,
     Segment,
     Shape,
-    Size,
     are_ids,
     by_status,
     is_resolved,
@@ -62,7 +61,7 @@ def unpack_result(result: Result) -> tuple[int, int, int, Any, list[ObjectID] | 
     if len(result) == RESULT_FIELDS:
         seq, attempt, status, value = result
         return seq, attempt, status, value, None
-    return result[:5]
+    return result
 
 
 def _is_return_value(record: Any) -> bool:
@@ -106,18 +105,11 @@ class Steal:
     """Worker to client: request about `credit_s` seconds of work of this resource shape.
 
     The request stays pending until there is work.
-
-    `accepts_renamed` says whether the worker understands the short form of a renamed function spec; see Work.
-    `returnable` says whether the worker and its node understand `Demand.returned`. `fetches_functions` says whether the
-    worker prefers the location of a large function to its bytes.
     """
 
     epoch: int
     shape: Shape
     credit_s: float
-    accepts_renamed: bool = False
-    returnable: bool = False
-    fetches_functions: bool = False
 
 
 @message(27)
@@ -135,15 +127,12 @@ class Work:
     counts the object's references, `[seq, index]` if only the client counts them, and nil if the object is not in the
     store.
 
-    `recall` lists earlier tasks to give back if they have not started. Only 0.4.0 uses `keep` and `keep_bytes`, which
-    permit a worker to store small results instead of sending them.
+    `recall` lists earlier tasks to give back if they have not started.
     """
 
     specs: list[Any]
     # The task records are not validated: only nodes validate messages, and nodes never read these records.
     tasks: list[Annotated[TaskRecord, Any]]
-    keep: list[int] = field(default_factory=list)
-    keep_bytes: Count = 0
     recall: list[int] = field(default_factory=list)
 
 
@@ -279,11 +268,3 @@ class Bandwidth:
     """Node to a client that it has given workers: the measured bandwidth of the node's link, in bytes per second."""
 
     rate: Count
-
-
-@message(161)
-class Checksums:
-    """Worker to client, in response to `Work.keep`. Only 0.4.0 uses it; this declaration reserves the code."""
-
-    seq: int
-    results: list[tuple[Segment, Size]]

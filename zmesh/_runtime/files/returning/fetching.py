@@ -25,7 +25,6 @@ from zmesh._runtime.files.tasks import DISCONNECTED, Tasks
 from zmesh._runtime.files.watching import program_accesses
 from zmesh._runtime.files.watching.written_files import Host, warn_read_too_early
 from zmesh._wire.ids import NodeID
-from zmesh._wire.versions import READ_REPORTS, supports
 from zmesh.exceptions import MeshError
 
 TIMEOUT_S = 30.0  # for the list of a host's changes, and for each batch
@@ -139,7 +138,7 @@ def _list(
                 seen.add((copy_id or f"{host.name}:{copy.path}", change.name))
                 if root in tasks.roots:
                     copy.versions.append(version := downloads.add(host.name, root, change))
-                    version.is_read = version.local in read or not supports(host.version, READ_REPORTS)
+                    version.is_read = version.local in read
                     version.is_written = version.local in written
                     version.is_appended = version.local in appended
                     version.may_have_rival = runs_in_place and not program_accesses.of_process.has_written(
@@ -156,7 +155,7 @@ def _ask_for_main_files(tasks: Tasks, copy: Copy) -> None:
     paths = {main: os.path.join(root, main) for one in copy.versions for main in related.main_files(one.change.name)}
     if names := [name for name, path in paths.items() if originals.was_sent(path) and originals.is_changed(path)]:
         with contextlib.suppress(MeshError):  # the sidecars then conflict
-            request = tasks.submit(copy.node, host_tasks.sent_digests(), copy.path, names)
+            request = tasks.submit(copy.node, host_tasks.sent_digests, copy.path, names)
             digests = tasks.result(request, monotonic() + TIMEOUT_S)
             for version in copy.versions:
                 version.main_digests = digests

@@ -107,7 +107,7 @@ def _narrowed(changed: _Interval, reported_ns: int | None) -> _Interval:
 def _times(tasks: Tasks, copy: Copy, names: Sequence[str]) -> list[tuple[_Interval, _Interval]]:
     """Return the ctime and atime of each name in a copy."""
     least_ns, most_ns = -math.inf, math.inf  # how far this clock is ahead
-    function, times_ns = host_tasks.change_times(), list[tuple[int, int]]()
+    function, times_ns = host_tasks.change_times, list[tuple[int, int]]()
     try:
         for reading in range(CLOCK_READINGS if names else 0):
             began_ns, request = time_ns(), tasks.submit(copy.node, function, copy.path, () if reading else names)

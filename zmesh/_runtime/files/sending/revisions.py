@@ -1,7 +1,7 @@
 """Sends a program's directory as layers, so that a revision costs only the files that have changed.
 
 A layer is an ordinary package. A revision lists its layers, oldest first, and each of its files comes from the newest
-layer that has that name. The first revision of a directory is just a package, as hosts of earlier releases expect.
+layer that has that name. The first revision of a directory is just a package.
 """
 
 import os
@@ -33,14 +33,11 @@ class Revisions:
 
     Args:
         store: Puts an archive into the object store, and returns its ref.
-        reads_layers: Returns whether all hosts can assemble a revision.
         in_use: Returns the digests of the revisions that functions still refer to.
     """
 
-    def __init__(
-        self, store: Callable[[bytes], Any], reads_layers: Callable[[], bool], in_use: Callable[[], Collection[str]]
-    ) -> None:
-        self._store, self._reads_layers, self._in_use = store, reads_layers, in_use
+    def __init__(self, store: Callable[[bytes], Any], in_use: Callable[[], Collection[str]]) -> None:
+        self._store, self._in_use = store, in_use
         self._layers: dict[str, _Layer] = {}  # by digest
         self.kept: dict[str, list[str]] = {}  # the layers of each revision, oldest revision first
         self._latest: dict[str, tuple[Package, dict[File, str]]] = {}  # by directory, with the layer of each file
@@ -50,16 +47,12 @@ class Revisions:
         """The size of the stored archives."""
         return sum(layer.nbytes for layer in self._layers.copy().values())
 
-    def is_readable(self, revision: Package) -> bool:
-        """Return whether all hosts can use a revision. One of an earlier release may have joined since it was made."""
-        return isinstance(revision[1], bytes) or self._reads_layers()
-
     def pack(self, root: str, files: list[File]) -> Package:
         """Return the revision of a directory that has these files. In place of an ObjectID, it may have its layers."""
         previous, sources = self._latest.get(root, (None, {}))
-        if previous is not None and sources.keys() == set(files) and self.is_readable(previous):
+        if previous is not None and sources.keys() == set(files):
             return previous
-        sources = {file: sources[file] for file in files if file in sources} if sources and self._reads_layers() else {}
+        sources = {file: sources[file] for file in files if file in sources}
         used = sorted(set(sources.values()), key=lambda digest: (self._layers[digest].nbytes, digest))
         used = used[len(used) // 2 :] if len(used) >= LAYERS_MAX else used
         changed = [file for file in files if sources.get(file) not in used]

@@ -27,7 +27,7 @@ _BUILD_PRODUCTS = r"_?build|cmake-build-.*|s?dist|wheels|wheelhouse|htmlcov|.*\.
 # Other directories whose files are left out are not created: a task may download its data if the directory is missing.
 _OUTPUTS = r"(?i)(.*[-_/])?(results?|out|outputs?|logs?|fig(ure)?s|plots?|reports?|runs|checkpoints?)([-_/\d].*)?"
 _OMITTED_MAX = 1000  # how many names of ignored files workers are told
-# The reasons why a file is not sent. Workers of other releases receive these strings.
+# The reasons why a file is not sent.
 HIDDEN, IGNORED, TOO_LARGE, UNREADABLE = "hidden", "ignored", "too large", "unreadable"
 NOT_A_PROJECT, PERHAPS_IGNORED = "not a project", "perhaps ignored"
 

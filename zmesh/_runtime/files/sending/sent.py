@@ -53,12 +53,7 @@ class SentDirectories:
         """Return the directories to which the files of tasks may return: those sent, and the working directories."""
         return self._stamps.keys() - {""}
 
-    def options(
-        self,
-        root: str,
-        pack: Callable[[str, list[archives.File]], Package],
-        is_readable: Callable[[Package], bool] = lambda package: True,
-    ) -> dict[str, Any]:
+    def options(self, root: str, pack: Callable[[str, list[archives.File]], Package]) -> dict[str, Any]:
         """Return the task options that describe the files of a directory as they are now, after packing them.
 
         Selecting the files is far slower than checking that nothing has changed since the last time.
@@ -66,7 +61,7 @@ class SentDirectories:
         changed_ns = [_changed_ns(path) for path in self._inputs]
         state = root, current_directory(), len(sys.modules), ray_mode.has_semantics(), changed_ns
         last_state, options = self._last
-        if state != last_state or _may_grow(self._selections[root]) or not is_readable(self.packages[root]):
+        if state != last_state or _may_grow(self._selections[root]):
             is_settled = max(changed_ns, default=0) < time_ns() - SETTLED_NS
             options = self._select(root, pack)
             before, self._inputs = self._inputs, _inputs_of(root, self._selections[root])

@@ -14,7 +14,6 @@ from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
 from zmesh._base.plural import some
 from zmesh._core import effects as fx
-from zmesh._wire import versions
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
 
@@ -44,7 +43,6 @@ class Host:
     workers: set[PeerID] = field(default_factory=set)  # those that have not reported their last check
     has_written: bool = False
     written_ns: int = 0  # when that was first reported
-    version: str = ""
     # What tasks there have read as sent or not found, appended to, left missing, and listed, by the program's paths.
     read: dict[str, float] = field(
         default_factory=dict
@@ -75,7 +73,6 @@ class WrittenFiles:
         """Handle a worker's report."""
         path, detail = os.fsdecode(effect.path), os.fsdecode(effect.detail)
         host = self.hosts.setdefault(effect.worker[:NODE_ID_BYTES], Host(effect.host))
-        host.version = host.version or versions.of_copy(has_reported_reads=False)
         root = host.copies.get(path, "")
         if effect.event == CopyEvent.OPENED:
             if path:
@@ -98,7 +95,7 @@ class WrittenFiles:
                     key="",
                 )
         elif effect.event in (CopyEvent.READ, CopyEvent.ACCESSED, CopyEvent.APPENDED) and root:
-            host.version, names = versions.of_copy(has_reported_reads=True), list(filter(None, detail.split("\0")))
+            names = list(filter(None, detail.split("\0")))
             for path in (os.path.join(root, name) for name in names):
                 if effect.event == CopyEvent.APPENDED:
                     host.appended.add(path)
@@ -114,7 +111,7 @@ class WrittenFiles:
         elif effect.event == CopyEvent.LISTED:
             import json
 
-            _, pattern, has_hidden, _, taken_ns = json.loads(detail)[:5]
+            _, pattern, has_hidden, _, taken_ns = json.loads(detail)
             if taken_ns:
                 host.missing[os.path.join(os.path.expanduser(path), pattern)] = time_ns()
             elif len(host.listed) < LISTINGS_MAX:
@@ -128,19 +125,16 @@ class WrittenFiles:
             self._check_edits(host, self._edited)
 
     def _check_edits(self, host: Host, names: Iterable[str]) -> None:
-        is_unknown = self.is_ending and not versions.supports(host.version, versions.READ_REPORTS)
         if outdated := [
             name
             for name in names
             for root in filter(None, host.copies.values())
-            if is_unknown
-            or max(times.get(os.path.join(root, name), 0) for times in (host.read, host.reread_ns)) > self._edited[name]
+            if max(times.get(os.path.join(root, name), 0) for times in (host.read, host.reread_ns)) > self._edited[name]
         ]:
-            evidence = "runs zmesh 0.4.0, which does not tell whether tasks read" if is_unknown else "has read"
             warn(
                 "files.edited",
                 f"{some(outdated)} changed here between calls of a remote function, and the host {host.name} "
-                f"{evidence} the old version. Files are sent only at a function's first call: pass the contents as an "
+                "has read the old version. Files are sent only at a function's first call: pass the contents as an "
                 "argument, or share the directory with ZMESH_SHARE",
                 key="",
             )
