@@ -11,7 +11,10 @@ from typing import Any
 import click
 
 from zmesh import hosts
-from zmesh.exceptions import ConfigError
+from zmesh._version import __version__
+from zmesh.exceptions import ConfigError, MeshError
+
+from .formatting import plain
 
 ADDRESSES_MAX = 3  # in the ZMESH_NODE that is printed
 
@@ -36,8 +39,8 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
     if install is not None:
         from zmesh._install import rollout
 
-        errors = rollout.install(names, name, install, _print_progress, _print_warning, lacking.__setitem__)
-    saved, given = _read_saved(name), _given_options("hosts", "name", "join", "install")
+        errors = rollout.install(names, name, install, _print_progress, _print_warning, lacking.__setitem__, _confirm)
+    saved, given = _read_saved(name), _given_options("hosts", "name", "join", "install", "yes")
     options = _kept_options(names, saved, given, name) | given
     _, key_file = options.get("key_file", (None, None))
     found = hosts._start(names, _words(options), _print_result, name, key_file, join, errors)
@@ -63,6 +66,17 @@ def down_on(text: str, name: str) -> None:
     """Stop the node of each host, and exit with 1 if that failed for any."""
     found = hosts.stop(hosts.parse(text), [*_words(_given_options("hosts", "name")), "--node", name], _print_result)
     sys.exit(any(one.failed for one in found))
+
+
+def _confirm(lines: list[str]) -> None:
+    """Name what a change of version would stop, and raise MeshError unless the user agrees."""
+    click.echo(f"zmesh: changing to zmesh {__version__} restarts all nodes together. That stops:", err=True)
+    for line in lines:
+        click.echo(f"  {plain(line)}", err=True)
+    if click.get_current_context().params["yes"]:
+        return
+    if not (sys.stdin.isatty() and click.confirm("Go on?", err=True)):
+        raise MeshError("no node was restarted. To go on, repeat the command with --yes")
 
 
 def _addresses(up: list[hosts.HostResult]) -> str:

@@ -46,6 +46,9 @@ def _name_on_hosts(name: str) -> str:
     help="With --hosts, first give each host this Python environment, and restart its node if that has changed.",
 )
 @click.option(
+    "-y", "--yes", is_flag=True, help="With --install, change the version of zmesh even if that stops running work."
+)
+@click.option(
     "--port",
     type=click.IntRange(1, 65533),
     metavar="PORT",
@@ -130,7 +133,9 @@ def _name_on_hosts(name: str) -> str:
     help="Stop trying to reach the --join members after TIME. Default: 10s.",
 )
 @click.option("--foreground", is_flag=True, help="Run in the foreground until Ctrl-C.")
-def up(name: str, join: tuple[str, ...], hosts: str | None, install: bool, foreground: bool, **options: Any) -> None:
+def up(
+    name: str, join: tuple[str, ...], hosts: str | None, install: bool, yes: bool, foreground: bool, **options: Any
+) -> None:
     """Start a node on this host.
 
     The node forms a new mesh, or joins an existing one with --join. With --hosts, a node is started on each of the
@@ -138,6 +143,8 @@ def up(name: str, join: tuple[str, ...], hosts: str | None, install: bool, foreg
     """
     from zmesh import lifecycle
 
+    if yes and not install:
+        raise ConfigError("--yes needs --install: nothing else asks for confirmation")
     if hosts is not None:
         from .hosts import up_on
 

@@ -62,11 +62,12 @@ class _Index(http.server.SimpleHTTPRequestHandler):
 class Lab:
     """Machine 0 is the laptop. The others are called a, b, c and so on."""
 
-    def __init__(self, stack: contextlib.ExitStack, count: int):
+    def __init__(self, stack: contextlib.ExitStack, count: int, extras: str = "lab"):
         self.hosts = stack.enter_context(Hosts(count + 1))
         self.names = list("abcdefgh"[:count])
         self.packages = Path(self.hosts.directory, "index")
-        for package in distributions([*requirements_of(""), *requirements_of("lab"), "setuptools", "tqdm"]):
+        required = [name for extra in ("", *extras.split(",")) for name in requirements_of(extra)]
+        for package in distributions([*required, "setuptools", "tqdm"]):
             archive = wheels.of_installed(package, is_local=False)
             archive.write(self.published(package.name) / os.path.basename(archive.key))
         with self.hosts.inside(0):
@@ -86,10 +87,21 @@ class Lab:
         for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE", "docs/zmesh.1"):
             shutil.copy(ROOT / name, clone / name)
 
+    def check_out(self, commit):
+        """Replace the laptop's clone by a release. `git_pull` brings the clone of this checkout back."""
+        clone = self.path("laptop", f"{HOME}/zmesh")
+        save = "tar -cf ../clone.tar zmesh cli setup.cfg pyproject.toml; rm -r zmesh cli"
+        unpack = 'git -C "$1" archive "$2" zmesh cli setup.cfg pyproject.toml | tar -x'
+        subprocess.run(["sh", "-ec", f"{save}; {unpack}", "sh", ROOT, commit], cwd=clone, check=True)
+
+    def git_pull(self):
+        self.run("rm -rf zmesh cli; tar -xf ../clone.tar")
+
     def published(self, name):
         """Return the directory of the index for a package's wheels."""
-        (self.packages / name.lower()).mkdir(parents=True, exist_ok=True)
-        return self.packages / name.lower()
+        directory = self.packages / name.lower().replace("_", "-")
+        directory.mkdir(parents=True, exist_ok=True)
+        return directory
 
     def path(self, machine, path):
         """Return where the test finds a file below /tmp of a machine."""
@@ -116,7 +128,7 @@ class Lab:
         command = ["env", "-i", *(f"{name}={value}" for name, value in variables.items()), "bash", "-ec"]
         script = f"cd ~/zmesh; [ ! -d .venv ] || . .venv/bin/activate\n{script}"
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        return self.hosts.popen(0, [*command, script], text=True, **pipes, **options)
+        return self.hosts.popen(0, [*command, script], text=True, **pipes | options)
 
     def run(self, script, status=0):
         """Run a script on the laptop, and return all that it prints."""

@@ -41,4 +41,5 @@ if __name__ == "__main__":
             os.kill(pid, signal.SIGTERM)
         while main_pid():
             time.sleep(0.05)
-        start()
+        if verb != "stop":
+            start()

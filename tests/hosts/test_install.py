@@ -49,7 +49,7 @@ def make_lab():
     ):
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
-        yield lambda count: Lab(stack, count)
+        yield lambda *arguments: Lab(stack, *arguments)
 
 
 def with_zmesh(lab):

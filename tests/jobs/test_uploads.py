@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from zmesh._api import job_files
-from zmesh._install import switch
+from zmesh._install import nodes
 from zmesh._jobs import runner
 
 
@@ -60,7 +60,7 @@ def test_conda_leaves_the_users_variables(monkeypatch):
     submitted = {"CONDA_PREFIX": "/env", "CC": "clang", "GDAL_DATA": "/env/gdal"}
     assert runner._activation(submitted).keys() == {"CONDA_PREFIX", "GDAL_DATA", "PROJ_DATA"}
     variables = {"LD_LIBRARY_PATH": "/env/lib:/cuda", "CATALOG": "file:///env/xml", "EMPTY": ""}
-    assert switch._without_prefix(variables, "/env") == {"LD_LIBRARY_PATH": "/cuda", "EMPTY": ""}
+    assert nodes._without_prefix(variables, "/env") == {"LD_LIBRARY_PATH": "/cuda", "EMPTY": ""}
 
 
 @pytest.mark.parametrize(("state", "has_all"), [("suspect", False), ("left", True)])

@@ -10,11 +10,8 @@ import contextlib
 import json
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
-
-from tests.releases.history import ROOT
 
 FIXTURES = Path(__file__).with_name("hosts")
 RECORDED = (
@@ -47,14 +44,13 @@ sleep 3  # until the last state is saved
 
 
 def record(commit):
-    from tests.hosts.lab import HOME, Lab
+    from tests.hosts.lab import Lab
     from tests.until import until
 
     entries = {}  # {path: (mode, mtime in ns, contents or target)}; tar would round the times
     with contextlib.ExitStack() as stack:
         lab = Lab(stack, 1)
-        unpack = 'rm -r zmesh cli; git -C "$1" archive "$2" zmesh cli setup.cfg pyproject.toml | tar -x'
-        subprocess.run(["sh", "-ec", unpack, "sh", ROOT, commit], cwd=lab.path("laptop", f"{HOME}/zmesh"), check=True)
+        lab.check_out(commit)
         for script in (*SETUP, SCRIPT):
             lab.run(script)
         top = lab.path("a", "/tmp")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.releases.host_fixtures import FIXTURES
-from zmesh._install import build, switch
+from zmesh._install import build, nodes
 from zmesh._jobs import record_files
 from zmesh._runtime.files import cache, copies, host_tasks, job_copies
 
@@ -67,7 +67,7 @@ def test_an_installed_environment_is_reused_and_keeps_its_archives(host, monkeyp
     (environment / "bin").mkdir()
     (environment / "bin/python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     (environment / "bin/python").chmod(0o755)
-    switch._remove_unused()
+    nodes.remove_unused()
     chosen, reply = build._choose(environment.name)
     assert (chosen, "zmesh" in reply["versions"]) == (environment, True)
     assert os.listdir(build.ARCHIVES) == archives != []

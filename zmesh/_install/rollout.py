@@ -1,4 +1,4 @@
-"""Directs an installation: builds the environment on all hosts in parallel, then switches one node at a time."""
+"""Directs an installation: builds the environment on all hosts in parallel, and then restarts their nodes."""
 
 import gzip
 import inspect
@@ -17,8 +17,9 @@ from typing import Any
 
 from zmesh import keys
 from zmesh._base.urls import redact
-from zmesh._install import build, fetch_uv, indexes, packages, wheels
+from zmesh._install import build, fetch_uv, indexes, packages, together, wheels
 from zmesh._install.build import Package
+from zmesh._install.together import Report
 from zmesh._runtime.host import rundir, ssh
 from zmesh.exceptions import ConfigError
 
@@ -48,17 +49,23 @@ python=$("$UV" run --quiet --no-project --python "${{wanted:-{_PYTHON}}}" python
   "$(tr -s '\\n ' ' ' <log)" >&2; exit 1; }}
 "$python" -I -c {shlex.quote(_RUN)}"""
 
-Report = Callable[[str, str], None]  # takes a host, or "" for this machine, and a message
-
 
 class _HostError(Exception):
     """The installation failed on one host."""
 
 
 def install(
-    hosts: list[str], name: str, settings: dict[str, Any], progress: Report, warn: Report, lacks: Report | None = None
+    hosts: list[str],
+    name: str,
+    settings: dict[str, Any],
+    progress: Report,
+    warn: Report,
+    lacks: Report,
+    confirm: Callable[[list[str]], None],
 ) -> dict[str, str]:
     """Give each host this environment, and restart its node if that runs in another. No other node is started.
+
+    Nodes of this version of zmesh restart one at a time, and those of another version all together.
 
     Args:
         hosts: The hosts, as names that ssh accepts.
@@ -66,23 +73,28 @@ def install(
         settings: Settings as for `lifecycle.start`, which replace those of a node that is restarted.
         progress: Called, from any thread, when a host begins a step.
         warn: Called with what could not be reproduced, and with errors.
-        lacks: Called at the end, in place of `warn`, with the conda packages that a host lacks and what to do.
+        lacks: Called at the end, with the conda packages that a host lacks and what to do.
+        confirm: Called with a line about each thing that a change of version would stop, if any. It raises to refuse.
 
     Returns:
         The error of each host on which the installation failed.
 
     Raises:
         ConfigError: uv is missing, the name is invalid, or an editable package cannot be built. No host was changed.
+        MeshError: The version must change, and some host cannot follow. No node was restarted.
     """
     rundir.check_name(name)
     uv, errors = _find_uv(), {}
+
+    def fail(host: str, error: str) -> None:
+        errors[host] = redact(error)
+        warn(host, f"the installation failed: {errors[host]}")
 
     def attempt(step: Callable[[str], None], host: str) -> None:
         try:
             step(host)
         except (_HostError, ConfigError) as error:
-            errors[host] = redact(str(error))
-            warn(host, f"the installation failed: {errors[host]}")
+            fail(host, str(error))
 
     with tempfile.TemporaryDirectory(prefix="zmesh-install-") as scratch:
         rollout = _Rollout(uv, name, settings, Path(scratch), progress, warn)
@@ -91,12 +103,24 @@ def install(
                 list(pool.map(lambda host: attempt(rollout.build, host), hosts))
             finally:
                 rollout.cancelled.set()
-        for host in hosts:
-            if host not in errors:
+        nodes = {}
+        for host, reply in rollout.step("examine", [host for host in hosts if host not in errors], {}).items():
+            if "error" in reply:
+                fail(host, reply["error"])
+            else:
+                nodes[host] = together.Node(**reply)
+        if any(node.must_change for node in nodes.values()):
+            together.check(nodes, [host for host in hosts if host in errors])
+            if lines := together.consequences(nodes, rollout.step):
+                confirm(lines)
+            for host, error in together.restart(nodes, rollout.step, progress).items():
+                fail(host, error)
+        for host, node in nodes.items():
+            if not node.must_change:
                 attempt(rollout.switch, host)
     for host in hosts:
         if host in rollout.lacking and host not in errors:
-            (lacks or warn)(host, rollout.lacking[host])
+            lacks(host, rollout.lacking[host])
     return errors
 
 
@@ -127,6 +151,7 @@ class _Rollout:
         self.lacking: dict[str, str] = {}  # {host: the conda packages that it lacks, and the remedy}
         self._lost_host = ""  # a host whose node was stopped and did not start again
         self._packing = threading.Lock()
+        self._key = keys.export(settings.get("key_file"), make=True)
         for note in self._inventory.notes:
             warn("", note)
 
@@ -191,16 +216,33 @@ class _Rollout:
         if self._lost_host:  # the cause may be common to all hosts
             raise _HostError(f"it was left as it is, because the node of {self._lost_host} did not start again")
         self._progress(host, "switching to the environment")
-        request = {"source": "from zmesh._install.switch import main", "name": self._name, "settings": self._settings}
-        request["key"] = keys.export(self._settings.get("key_file"), make=True)
-        python = f'"$PWD/{self._environments[host]}/bin/python"'
-        reply = self._call(host, f"{ssh.USE_INSTALLED}{python} -I -c {shlex.quote(_RUN)}", request)
-        for note in reply.get("notes", ()):
-            self._warn(host, note)
+        reply = self._call_installed(host, "switch", {})
         if "error" in reply:
             self._lost_host = host if reply.get("is_down") else ""
             raise _HostError(reply["error"])
         self._progress(host, "its node was restarted" if reply.get("restarted") else "up to date")
+
+    def step(self, step: str, hosts: Sequence[str], arguments: dict[str, Any]) -> dict[str, dict[str, Any]]:
+        """See `together.Step`."""
+
+        def take(host: str) -> dict[str, Any]:
+            try:
+                return self._call_installed(host, "version_change", {"step": step, "arguments": arguments})
+            except _HostError as error:
+                return {"error": str(error)}
+
+        with ThreadPoolExecutor(ssh.PARALLEL_HOSTS_MAX) as pool:
+            return dict(zip(hosts, pool.map(take, hosts), strict=True))
+
+    def _call_installed(self, host: str, module: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Call `main` of a module of this package in the host's new environment, and report the notes of its reply."""
+        request = {"source": f"from zmesh._install.{module} import main", "name": self._name, "key": self._key}
+        python = f'"$PWD/{self._environments[host]}/bin/python"'
+        script = f"{ssh.USE_INSTALLED}{python} -I -c {shlex.quote(_RUN)}"
+        reply = self._call(host, script, request | fields | {"settings": self._settings})
+        for note in reply.get("notes", ()):
+            self._warn(host, note)
+        return reply
 
     def _provide_uv(self, host: str) -> bool:
         """Make sure that a host has uv. Return whether the host has this machine's platform."""

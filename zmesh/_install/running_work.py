@@ -1,0 +1,53 @@
+"""Lists what would stop with a mesh. This source runs in the old node's interpreter, so it uses only the public API."""
+
+import json
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import zmesh
+from zmesh import lifecycle, pools
+from zmesh.util import state
+
+TIMEOUT_S = 10.0
+ROWS_MAX = 10_000
+SERVE = "serve"  # the namespace of the actors that run applications
+
+
+def survey(name: str) -> dict[str, Any]:
+    """Return the "work" in a node's mesh, as lines, and its live "members", as {node ID: host name}."""
+    replies = [(member, status) for member, status in lifecycle.ask_all(name, TIMEOUT_S) if member["total"]]
+    members = {member["node"]: member["host"] for member, _ in replies if member["state"] not in ("dead", "left")}
+    zmesh.init(name, log_to_driver=False)
+    work = [*_programs_and_jobs()]
+    for member, status in replies:
+        if status is not None:
+            work += _detached(status)
+        elif member["node"] in members:
+            work.append(f"whatever runs on {member['host']}, which does not respond")
+    if any(actor["namespace"] == SERVE for _, status in replies if status for actor in status["detached"]):
+        work += [f"application {application}" for application in zmesh.serve.status().applications]
+    for pool in pools.list_pools(name):
+        work.append(f"autoscaling pool {pool['name']}, whose hosts nobody would stop: run `zmesh pool remove` first")
+    return {"work": sorted(set(work)), "members": members}
+
+
+def _programs_and_jobs() -> Iterator[str]:
+    own_id = zmesh.get_runtime_context().get_job_id()
+    for row in state.list_jobs(limit=ROWS_MAX):
+        if row["state"] in ("PENDING", "RUNNING") and row["id"] != own_id:
+            is_program = row["node"] and row["id"].startswith(row["node"])  # a process's ID begins with its node's
+            yield f"program {row['command']}" if is_program else f"job {row['id']}: {row['command']}"
+
+
+def _detached(status: dict[str, Any]) -> Iterator[str]:
+    for actor in status["detached"]:
+        is_system_actor = actor["namespace"] == SERVE or actor["namespace"].startswith("_")
+        if actor["state"] != "dead" and not is_system_actor:
+            yield f"detached actor {actor['name'] or actor['actor_id']} ({actor['class_name']})"
+    for client in status["offline"]:
+        yield f"program {client['program']} on {client['host']}, which is offline"
+
+
+if __name__ == "__main__":
+    print(json.dumps(survey(sys.argv[1])))
