@@ -136,7 +136,7 @@ PUBLIC = (
         for name in ("_dashboard.process", "_runtime.session.object_ref", "actor", "exceptions", "hosts")
     ),
     *(f"zmesh.{name}" for name in ("keys", "lifecycle", "pools", "remote_function", "runtime_context", "stored")),
-    *(f"zmesh.{name}" for name in ("testing", "util", "watch", "_wire.versions")),
+    *(f"zmesh.{name}" for name in ("testing", "util", "watch")),
 )
 MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh._core": ("zmesh._base.dataclass", "zmesh._version", "zmesh._core", "zmesh.exceptions", "zmesh._wire"),

@@ -96,6 +96,9 @@ _MOVED_BACK = {new: old for old, new in _MOVED_SINCE_0_5.items()}
 # Both modules have their current paths.
 RENAMED = {
     "zmesh._options.arguments:Takes": "zmesh._options.arguments:CallSignature",
+    "zmesh._runtime.values.by_value:_make_class": "zmesh._runtime.values.classes:make_class",
+    "zmesh._runtime.values.by_value:_make_lazy": "zmesh._runtime.values.reducers:make_cached_property",
+    "zmesh._runtime.values.by_value:_open_temporary": "zmesh._runtime.values.reducers:open_temporary",
     "zmesh.data._engine.operators.exchange:finish_aggregates": (
         "zmesh.data._engine.operators.stored_plans:finish_aggregates"
     ),

@@ -7,7 +7,6 @@ Source: https://docs.python.org/3/library/pickle.html#dispatch-tables
 
 import copyreg
 import functools
-import importlib
 import io
 from collections import ChainMap
 from collections.abc import Callable
@@ -58,11 +57,6 @@ class Call:
 
     def __reduce__(self) -> Any:
         return self._reduced
-
-
-def name_or(module: str, name: str, fallback: Any) -> Call:
-    """Return what unpickles as an attribute of a module of zmesh, or as `fallback` in a release that lacks it."""
-    return Call(getattr, Call(importlib.import_module, module), name, fallback)
 
 
 def new_sparse_dict(state: tuple[dict[Any, Any], bool, dict[Any, Any]]) -> dict[Any, Any]:

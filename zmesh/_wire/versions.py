@@ -35,8 +35,3 @@ def refusal(joiner: str, joiner_version: str, member: str, member_version: str =
 
 def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"[0-9]{1,9}", version)]
-
-
-def is_this_release(version: str) -> bool:
-    """Return whether a peer has the same code as this process."""
-    return version == __version__

@@ -50,9 +50,6 @@ _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
 # These attributes are not pickled, because `lru_cache` sets them when the receiver wraps the function again.
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 
-# Keep these aliases: existing pickles on disk refer to the functions by these names.
-_make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
-
 
 def for_pool(pool: Pool, *, is_initializer: bool = False) -> AbstractContextManager[None]:
     """Within this block, pickle for the workers of an Executor. Affects only the calling thread."""
