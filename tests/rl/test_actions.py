@@ -1,6 +1,5 @@
 """Policies can reach every valid action, and never take a masked one."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,7 +18,7 @@ from zmesh.rl.envs import Spaces, env_factory
 
 def actions(space, outputs):
     env = SimpleNamespace(observation_space=space, action_space=space)
-    return Spaces(env, replace(env_factory(Drift), legacy_actions=False)).actions(np.float32(outputs))
+    return Spaces(env, env_factory(Drift)).actions(np.float32(outputs))
 
 
 @pytest.mark.parametrize(("low", "high", "dtype"), [(100, 200, np.uint8), (-100, 100, np.int8), (0, 1, np.int64)])

@@ -20,7 +20,7 @@ from zmesh._version import __version__
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.networks import Array
 
-FORMAT = 2  # format 1 stores options as plain JSON, and has neither module buffers nor a replay buffer
+FORMAT = 3  # see _upgrade.py
 STATE = "state.json"
 COMMITTED = ".zmesh-next"  # holds the files of a committed checkpoint until they have been moved into place
 ABSENT = "given again"  # the stored placeholder for a value that JSON cannot represent
@@ -61,8 +61,6 @@ def _file_name(name: str) -> str:
 
 def _move_into_place(path: str) -> None:
     committed = Path(path, COMMITTED)
-    if exists(committed / STATE):
-        Path(path, STATE).unlink(missing_ok=True)  # so that earlier releases never read a mix of two checkpoints
     for name in sorted(files_below(committed), key=lambda name: name == STATE):
         os.replace(committed / name, Path(path, name))
     with contextlib.suppress(FileNotFoundError):

@@ -17,7 +17,6 @@ from zmesh.rl._learners.fragment import MAX_EPISODE_STEPS, Episode, Fragment
 from zmesh.rl._learners.networks import Array, one_thread
 from zmesh.rl._learners.policy import Policy
 from zmesh.rl._metrics import MetricsLogger
-from zmesh.rl._pickling import extensible
 from zmesh.rl._seeding import GlobalGenerators
 from zmesh.rl._unused_options import check_masks
 from zmesh.rl.envs import EnvFactory, Spaces
@@ -36,7 +35,6 @@ OLD_RESET_API_MESSAGE = (
 )
 
 
-@extensible
 @dataclass(frozen=True, slots=True)
 class RunnerConfig:
     """The settings of a runner.

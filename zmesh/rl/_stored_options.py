@@ -98,19 +98,17 @@ def store_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def load_options(state: dict[str, Any], overrides: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
-    """Return a checkpoint's options with the overrides, and the names of those that are still missing.
+    """Return an upgraded checkpoint's options with the overrides, and the names of those that are still missing.
 
     Raises:
         ConfigError: The policy cannot be built without a missing option.
     """
     stored = {name: value for name, value in state["options"].items() if name not in overrides}
     missing = {name for name, value in stored.items() if value == _checkpoint.ABSENT}
-    options = {name: value for name, value in stored.items() if name not in missing}
-    if state["format"] > 1:
-        options = decode(options)
+    options = decode({name: value for name, value in stored.items() if name not in missing})
     if stored.get("rl_module_spec") is not None:
         options["rl_module_spec"] = _checkpoint.resolve_module(stored["rl_module_spec"])
-    if isinstance(policy_agents := state.get("seats"), dict):  # {policy: its agents}
+    if isinstance(policy_agents := state["seats"], dict):  # {policy: its agents}
         options["policies"] = list(policy_agents)
         missing.discard("policies")
         if "policy_mapping_fn" in missing and len(policy_agents) > 1:
@@ -118,18 +116,12 @@ def load_options(state: dict[str, Any], overrides: dict[str, Any]) -> tuple[dict
         agents = [str(agent) for assigned in policy_agents.values() for agent in assigned]
         if len(set(agents)) == len(agents) and all(policy_agents.values()):  # no agent has ever changed its policy
             missing.discard("policy_mapping_fn")
-    if state["format"] == 1:
-        # In the releases that wrote format 1, these defaults did not depend on other options.
-        if options.keys() & {"kl_coeff", "kl_target"}:
-            options.setdefault("use_kl_loss", False)
-        if "target_network_update_freq" in options:
-            options.setdefault("tau", 0.005)
-        for name in sorted(missing):
-            warn(
-                "rl.incomplete_checkpoint",
-                f"the checkpoint lacks {name}, so the default is used. You can pass it to from_checkpoint()",
-            )
-        missing.clear()
+    for name in sorted(missing.intersection(state["optional"])):
+        warn(
+            "rl.incomplete_checkpoint",
+            f"the checkpoint lacks {name}, so the default is used. You can pass it to from_checkpoint()",
+        )
+        missing.remove(name)
     require(missing & {"observation_space", "action_space", "fcnet_hiddens", "conv_filters"})
     return options | overrides, missing
 

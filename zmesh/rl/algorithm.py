@@ -53,6 +53,7 @@ from zmesh.rl._runner import RunnerConfig
 from zmesh.rl._runner_group import ATTEMPTS_MAX, EnvRunnerGroup
 from zmesh.rl._seeding import GlobalGenerators
 from zmesh.rl._unused_options import check_single_step, check_unused, warn_unused
+from zmesh.rl._upgrade import upgrade
 from zmesh.rl.config import AlgorithmConfig, config_of
 from zmesh.rl.envs import EnvFactory, Spaces, env_factory
 from zmesh.rl.module import RLModule
@@ -240,10 +241,11 @@ class Algorithm:
             env_config = {}  # the caller has configured it
         overrides = {"env_config": env_config, "rl_module_spec": rl_module_spec}
         options |= {name: value for name, value in overrides.items() if value is not None}
+        state = upgrade(state, options)
         options, missing = _stored_options.load_options(state, options)
         algorithm = cls(config_of(state["algo"]).environment(environment).set(**options))
         algorithm._missing, entropy = missing, algorithm._entropy
-        if state["format"] == 1 and options.get("rl_module_spec"):  # the original seed recreates its random buffers
+        if not state["has_buffers"] and options.get("rl_module_spec"):  # the original seed recreates its random buffers
             algorithm._entropy = state["entropy"]
             algorithm._build_learner()
         algorithm._restore(state, arrays)
@@ -672,13 +674,11 @@ class Algorithm:
         state, arrays = _checkpoint.read(path)
         if state["algo"] != self.config.name:
             raise ConfigError(f"the checkpoint in {path} is for {state['algo']}, not {self.config.name}")
-        self._restore(state, arrays)
+        self._restore(upgrade(state), arrays)
 
     def _restore(self, state: dict[str, Any], arrays: _checkpoint.Arrays) -> None:
-        if bool(state.get("seats")) != bool(self._policy_agents):
-            raise ConfigError(
-                f"the checkpoint is for a {'multi' if state.get('seats') else 'single'}-agent environment"
-            )
+        if bool(state["seats"]) != bool(self._policy_agents):
+            raise ConfigError(f"the checkpoint is for a {'multi' if state['seats'] else 'single'}-agent environment")
         self.stop()
         self._learner.load(state["learner"], arrays)
         for name in self._options.keys() & {"fcnet_activation", "observation_filter"}:
@@ -687,20 +687,20 @@ class Algorithm:
                     "rl.changed_option",
                     f"the checkpoint was trained with {name}={stored!r}, not {self._options[name]!r}",
                 )
-        self._legacy_actions = state.get("legacy_actions", True)
+        self._legacy_actions = state["legacy_actions"]
         self._factory = replace(self._factory, legacy_actions=self._legacy_actions)
         for name, spaces in self._spaces.items():
             env = SimpleNamespace(observation_space=spaces.observation, action_space=spaces.action)
             self._spaces[name] = Spaces(env, self._factory)
         self._entropy, self.iteration = state["entropy"], state["iteration"]
         self._steps, self._seconds = state["steps"], state["seconds"]
-        self._dropped, self._restarts, self._learner_restarts = state.get("counters", (0, 0, 0))
+        self._dropped, self._restarts, self._learner_restarts = state["counters"]
         self._diverged = 0
-        self._metrics = {name: Metrics(state.get("metrics", {}).get(name, ())) for name in self._metrics}
+        self._metrics = {name: Metrics(state["metrics"].get(name, ())) for name in self._metrics}
         self.episodes = [
             Episode(int(step), total, int(length)) for step, total, length in arrays["history"]["episodes"].tolist()
         ]
-        if isinstance(returns := state.get("agent_returns"), list):
+        if isinstance(returns := state["agent_returns"], list):
             for index, agents in enumerate(_stored_options.decode(returns), -len(returns)):
                 self.episodes[index] = replace(self.episodes[index], agents=agents)
 

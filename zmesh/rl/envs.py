@@ -15,7 +15,6 @@ import numpy as np
 from zmesh.exceptions import ConfigError, EnvError
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._multi_agent.adapters import TurnBasedEnv, is_multi_agent
-from zmesh.rl._pickling import extensible
 from zmesh.rl._unused_options import warn_unused
 
 COMBINATIONS_MAX = 4096  # the maximum number of action combinations in a MultiDiscrete or MultiBinary space
@@ -66,7 +65,6 @@ class _EnvContext(dict[str, Any]):
     worker_index = vector_index = num_workers = 0
 
 
-@extensible
 @dataclass(frozen=True, slots=True)
 class EnvFactory:
     """A picklable factory for environments.
@@ -92,7 +90,7 @@ class EnvFactory:
     worker_index: int = 0
     vector_index: int = 0
     num_workers: int = 0
-    legacy_actions: bool = True  # drivers of earlier releases do not send this field
+    legacy_actions: bool = False
 
     def make(self, render_mode: str | None = None) -> Any:
         """Create an environment.

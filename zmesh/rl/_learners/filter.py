@@ -1,8 +1,11 @@
 """Normalizes each observation feature to zero mean and unit variance. Runners receive it as part of the policy."""
 
+from typing import Any
+
 import numpy as np
 
 from zmesh.rl._learners.networks import Array, Layers
+from zmesh.rl._upgrade import upgrade_filter
 
 
 class Filter:
@@ -14,12 +17,13 @@ class Filter:
         divisors: (size,) A fixed number by which to divide each feature, or 0 to standardize it. By default all are 0.
     """
 
-    _divisors: Array | None = None  # absent from the pickles of earlier releases
-
     def __init__(self, size: int, is_on: bool, divisors: Array | None = None) -> None:
         self._is_on, self._divisors = is_on, divisors
         self._count, self._mean = 0.0, np.zeros(size)
         self._squares = np.zeros(size)  # the sum of squared deviations from the mean
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(upgrade_filter(state))
 
     @property
     def standardized(self) -> int:
@@ -53,10 +57,8 @@ class Filter:
         self._squares += ((batch - mean) ** 2).sum(0) + delta**2 * self._count * count / total
         self._mean += delta * count / total
         self._count = total
-        # Earlier releases know nothing of divisors, so store statistics from which they compute the same scaling.
         if self._divisors is not None:
-            fixed = self._divisors > 0
-            self._mean[fixed], self._squares[fixed] = 0, total * self._divisors[fixed] ** 2
+            self._mean[self._divisors > 0] = 0  # these features are only divided
 
     def folded(self, layers: Layers) -> Layers:
         """Return a copy of a network's layers with the normalization folded into the first layer."""

@@ -6,12 +6,12 @@ from typing import Any, Protocol
 import numpy as np
 
 from zmesh.rl._learners.networks import Array
-from zmesh.rl._pickling import extensible
+from zmesh.rl._upgrade import with_added_fields
 
 MAX_EPISODE_STEPS = 10_000  # evaluation and recording truncate episodes here if they have no limit of their own
 
 
-@extensible
+@with_added_fields
 @dataclass(frozen=True, slots=True)
 class Episode:
     """A finished episode. It supports `len(episode)` and `episode.get_return()`, as RLlib callbacks expect.

@@ -80,7 +80,7 @@ class OffPolicyLearner:
         load_weights(self._named_weights(), arrays)
         self._rng.bit_generator.state = scalars["rng"]
         self._steps, self._squares = scalars["steps"], scalars["squares"]
-        self._due, self._uncopied = scalars.get("due", 0.0), scalars.get("uncopied", 0.0)
+        self._due, self._uncopied = scalars["due"], scalars["uncopied"]
 
     def changes(self) -> Any:
         """See `PPO.changes`."""

@@ -150,6 +150,7 @@ class PPO:
             "scale": [self._scale, self._square_sum, self._weight_sum],
             "kl_coeff": self._kl_coeff,
             "initial_kl_coeff": self._initial_kl_coeff,
+            "filters_custom_models": False,  # see `_should_enable_filter`
         }
         return scalars, {"weights": weights | self._filter.state(), "optimizer": optimizer}
 
@@ -161,7 +162,7 @@ class PPO:
         self._scale, self._square_sum, self._weight_sum = scalars["scale"]
         # If kl_coeff differs from the checkpoint's option, as after a PBT mutation, it replaces the adapted value.
         initial = self._initial_kl_coeff
-        is_option_unchanged = scalars.get("initial_kl_coeff", initial if scalars["kl_coeff"] else 0.0) == initial
+        is_option_unchanged = scalars["initial_kl_coeff"] in (initial, None)  # None if it is unknown
         self._kl_coeff = scalars["kl_coeff"] if initial and is_option_unchanged else initial
 
     def _check_scale(self, observations: Array) -> None:
@@ -175,9 +176,8 @@ class PPO:
         config, (_, _, weight_sum) = self._config, scalars["scale"]
         if config["observation_filter"] != "auto":
             return bool(config["observation_filter"] == "MeanStdFilter")
-        # An untrained policy gets the filter that the release which saved it would have used. Only 0.2 standardized the
-        # inputs of custom models without recording it, and its checkpoints are the ones without "initial_kl_coeff".
-        model_qualifies = self._custom is None or "initial_kl_coeff" not in scalars
+        # A state without a filter may not have recorded one only because it is untrained.
+        model_qualifies = self._custom is None or scalars["filters_custom_models"]
         return not weight_sum and model_qualifies and is_plain_array(config["observation_space"])
 
     def _batch(self, fragments: list[Fragment]) -> Batch:

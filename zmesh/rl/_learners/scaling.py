@@ -37,7 +37,7 @@ def choose_divisors(config: dict[str, Any], probe: Probe | None) -> Array | None
             return UNCHANGED
         if mode != "auto":
             return STANDARDIZED
-        if is_image_space(leaf):  # a custom model gets it as in earlier releases, and may scale it itself
+        if is_image_space(leaf):  # a custom model gets it unchanged, and may scale it itself
             return PIXEL if leaf.dtype == np.uint8 and high > SMALL_INTEGER_MAX and probe is None else UNCHANGED
         if not _is_float_or_large_integer(leaf):
             return UNCHANGED
@@ -58,7 +58,7 @@ def choose_divisors(config: dict[str, Any], probe: Probe | None) -> Array | None
 
 
 def is_plain_array(space: Any) -> bool:
-    """Return whether observations are single arrays that the default models standardize, as in all releases."""
+    """Return whether observations are single arrays that the default models standardize."""
     return _is_float_or_large_integer(space) and np.prod(space.shape) > RAW_FEATURES_MAX and not is_image_space(space)
 
 

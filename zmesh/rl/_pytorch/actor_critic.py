@@ -238,5 +238,5 @@ class TorchActorCritic:
             ConfigError: The weights belong to networks of a different shape.
         """
         self._parameters.load(weights, optimizer)
-        write_buffers(self._module, self._initial_buffers | weights)  # checkpoints of format 1 have no buffers
+        write_buffers(self._module, self._initial_buffers | weights)  # a checkpoint may lack the buffers
         self.log_std = self._flat[self._size :].cpu().numpy()

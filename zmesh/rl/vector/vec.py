@@ -5,7 +5,6 @@ Each vector step costs one round trip per actor, so it is worthwhile only for en
 
 import functools
 import itertools
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -51,10 +50,8 @@ class EnvShard:
         return result
 
     def step(self, actions: Any) -> tuple[Any, ...]:
-        """Step each environment. The last item of the result is the elapsed seconds, which older drivers expect."""
-        started_at = time.perf_counter()
-        result = self._vector_env().step(actions)
-        return *result, time.perf_counter() - started_at
+        """Step each environment."""
+        return tuple(self._vector_env().step(actions))
 
     def set_mode(self, mode: str) -> None:
         """Set the autoreset mode."""
@@ -63,6 +60,11 @@ class EnvShard:
     def call(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, ...]:
         """Call a method, or get an attribute, of each environment."""
         return tuple(self._vector_env().call(name, *arguments, **options))
+
+    def call_one(self, index: int, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Call a method, or get an attribute, of one environment."""
+        attribute = self._vector_env().envs[index].get_wrapper_attr(name)
+        return attribute(*arguments, **options) if callable(attribute) else attribute
 
     def set_attr(self, name: str, values: list[Any]) -> None:
         """Set an attribute of each environment."""
@@ -178,7 +180,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """Wait for the step, and return (observations, rewards, terminations, truncations, infos)."""
         results = api.get(self._asked)
         self._asked = []
-        observations, *columns, infos, _ = zip(*results, strict=True)
+        observations, *columns, infos = zip(*results, strict=True)
         self._seen = list(observations)
         rewards, terminated, truncated = (np.concatenate(column) for column in columns)
         return self._joined(self._seen), rewards, terminated, truncated, self._merged(list(infos))
@@ -197,12 +199,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         index = range(self.num_envs)[index]
         number = next(number for number, span in enumerate(self._slices) if index < span.stop)
         shard, start = self._open_shards[number], self._slices[number].start
-
-        def call(shard: EnvShard) -> Any:  # pickled by value, because shards of earlier releases have no such method
-            attribute = shard._envs.envs[index - start].get_wrapper_attr(name)
-            return attribute(*arguments, **options) if callable(attribute) else attribute
-
-        return api.get(shard.__ray_call__.remote(call))
+        return api.get(shard.call_one.remote(index - start, name, arguments, options))
 
     def get_attr(self, name: str) -> tuple[Any, ...]:
         """Return an attribute of each environment."""
