@@ -50,15 +50,15 @@ def test_a_waiting_trial_gets_an_event_even_if_its_reports_were_already_delivere
     monkeypatch.setattr(slots, "DELIVER_S", 0.0)
     monkeypatch.setattr(slots, "get_runtime_context", lambda: StubContext)
     slot = RacingSlot({}, {}, ("elsewhere", 0), str(tmp_path))
-    events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=2)], 60.0)
+    events, state, _ = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=2)], 60.0)
     if state == REPORTED:  # otherwise the trial blocked before the slot woke up
         assert [iteration_of(row) for row in events[0][1]] == [1, 2]
-        events, state = slot.advance()
+        events, state, _ = slot.advance()
         assert events == [("t", [], None)]
     assert state == PAUSED
-    events, state = slot.advance("t", 9.0)
+    events, state, _ = slot.advance("t", 9.0)
     while state != IDLE:
-        new_events, state = slot.advance()
+        new_events, state, _ = slot.advance()
         events += new_events
     assert events[-1][2] == ENDED
 
@@ -80,9 +80,9 @@ def test_concurrent_reports_wait_for_their_decisions_one_at_a_time(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(slots, "get_runtime_context", lambda: StubContext)
     slot = ThreadedSlot({}, {}, ("elsewhere", 0), str(tmp_path))
-    events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=0)], 60.0)
+    events, state, _ = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=0)], 60.0)
     while state != IDLE:
-        new_events, state = slot.advance("t" if state == PAUSED else "", 0)
+        new_events, state, _ = slot.advance("t" if state == PAUSED else "", 0)
         events += new_events
     assert [iteration_of(row) for _, rows, _ in events for row in rows] == list(range(1, 41))
 
@@ -108,9 +108,9 @@ def test_report_returns_only_after_the_controller_has_the_checkpoint(tmp_path, m
     monkeypatch.setattr(slots, "get_runtime_context", lambda: StubContext)
     monkeypatch.setattr(slots, "run_function", lambda trial, function, parameters: function({"returned": returned}))
     slot, returned, received = CheckpointingSlot({}, {}, (socket.gethostname(), 0), str(tmp_path)), [], []
-    events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"))], 60.0)
+    events, state, _ = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"))], 60.0)
     while state != IDLE:
         assert set(returned) <= set(received)
         received += [checkpoint_of(row).to_dict()["step"] for _, rows, _ in events for row in rows]
-        events, state = slot.advance("t" if state == PAUSED else "", math.inf)
+        events, state, _ = slot.advance("t" if state == PAUSED else "", math.inf)
     assert returned == received == list(range(5))

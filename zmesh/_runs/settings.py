@@ -37,7 +37,7 @@ class FailureConfig:
 
     def __post_init__(self) -> None:
         if self.max_preemption_failures is None:
-            vars(self).pop("max_preemption_failures", None)  # keeps the cache keys of earlier releases valid
+            vars(self).pop("max_preemption_failures", None)  # the default is not part of a cache key
         else:
             check_integer("max_preemption_failures", self.max_preemption_failures, 0, special={-1: "unlimited retries"})
         check_integer("max_failures", self.max_failures, 0, special={-1: "unlimited retries"}, allow_bool=True)

@@ -422,8 +422,8 @@ class Tuner:
                 f"the experiment in {db.folder} was run with the trainable {metadata['trainable']}, not {name}. "
                 "Pass the same trainable or choose a different name"
             )
-        earlier_domains = metadata.get("drawn", domains)
-        earlier_objects = metadata.get("objects", objects)  # earlier releases did not store them
+        earlier_domains = metadata["drawn"]
+        earlier_objects = objects if metadata["objects"] is None else metadata["objects"]
         verdicts = {key: have_changed(earlier_objects.get(key, []), objects[key]) for key in objects}
         changed = ", ".join(
             sorted(
@@ -438,7 +438,7 @@ class Tuner:
                 "space or choose a different name"
             )
         for key, numbers in describe_settings(self._space).items() if not self._has_stored_space else ():
-            for place, before in metadata.get("numbers", {}).get(key, {}).items():
+            for place, before in metadata["numbers"].get(key, {}).items():
                 if verdicts.get(key) is None and numbers.get(place, before) != before:
                     raise ConfigError(
                         f"the experiment in {db.folder} has a search space that differs in {key}: {key}.{place} was "
@@ -452,14 +452,14 @@ class Tuner:
                 "Unless they are equivalent, in the same order, the search will skip some; in that case, choose a "
                 "different name",
             )
-        earlier_code = metadata.get("code", {}).get(sys.implementation.cache_tag)  # earlier releases did not store it
+        earlier_code = metadata["code"].get(sys.implementation.cache_tag)
         if earlier_code and earlier_code != code_fingerprint(self._trainable.function):
             warn(
                 "tune.changed_code",
                 f"the code of {name} has changed since the experiment in {db.folder} began. Its existing results are "
                 "kept, so they will be a mix of both versions. To start afresh, choose a different name",
             )
-        earlier_values = metadata.get("values", values)
+        earlier_values = metadata["values"] or {}
         if changed := ", ".join(sorted(key for key in earlier_values if earlier_values[key] != values.get(key))):
             warn(
                 "tune.changed_space",

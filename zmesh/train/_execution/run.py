@@ -113,7 +113,8 @@ class RunRecorder:
         """Store checksums of `train_loop_config`, and warn if the run resumes with a different one."""
         # The values themselves are not stored, because they may be secret or large.
         checksums = {key: zlib.crc32(ascii(outline(value)).encode()) for key, value in flat(dict(config)).items()}
-        earlier = self._db.metadata().get("values", checksums) if self.trial.kept else checksums
+        recorded = self._db.metadata()["values"] if self.trial.kept else None
+        earlier = checksums if recorded is None else recorded
         if changed := ", ".join(sorted(key for key in earlier | checksums if earlier.get(key) != checksums.get(key))):
             warn(
                 "train.changed_config",

@@ -144,23 +144,23 @@ class TuneController:
             self._actor_class, self._extra_resources = self._actor_class.options(**self._extra_resources), {}
         self._claims = Claims(study.running)
         self._repeated: set[str] = set()  # the IDs of trials that will start afresh after a conflict of claims
-        driver: tuple[Any, ...] = socket.gethostname(), os.getpid()
-        # The marker travels inside `driver`, because slots of earlier releases would reject an additional argument.
+        marker = None
         if internal.may_use_other_hosts():
             with suppress(OSError):  # the database reports a directory that cannot be written
-                driver += (stamps.marker(os.path.join(db.folder, f".work-{os.urandom(8).hex()}")),)
+                marker = stamps.marker(os.path.join(db.folder, f".work-{os.urandom(8).hex()}"))
         isolate = self._reuse and not reuse  # by default, a reused process must look like a new one to each trial
         keep_cwd = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR") == "0"
         checkpoint_config = study.rules.checkpoints
         self._slot_arguments = (
             trainable.parameters,
             stop,
-            driver,
+            (socket.gethostname(), os.getpid()),
             db.folder,
             log_files,
             checkpoint_config,
             keep_cwd,
             isolate,
+            marker,
         )
         self._calls: dict[ObjectRef[Any], SlotState] = {}  # {pending call: slot}
         self._idle: list[SlotState] = []
@@ -445,7 +445,7 @@ class TuneController:
             self._handle_actor_death(slot, error)
             return
         if slot.process is not None:
-            events, state, *claim = reply
+            events, state, claim = reply
             if claim and (path := self._claims.apply(*claim)):
                 self._handle_conflict(slot, claim[0], path, events)
             else:
@@ -684,9 +684,6 @@ def _slot_class_for(trainable: TrainableSpec) -> type[Slot]:
         __preload__ = (Slot.__module__, *trainable.classes)  # imported once per host, for all workers
         function = staticmethod(trainable.function)
         chdir_setting = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR", "")
-
-        def start_afresh(self, trial_ids: frozenset[str]) -> None:  # defined here, so that hosts of 0.4 have it too
-            self.repeated = trial_ids
 
     TrialSlot.__name__ = TrialSlot.__qualname__ = trainable.__name__  # the prefix of each line that a trial prints
     return TrialSlot

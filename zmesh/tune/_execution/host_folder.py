@@ -21,7 +21,7 @@ class HostFolder:
 
     Args:
         folder: The experiment directory on the driver's host.
-        marker: The stamp of a file that the driver has created there. Drivers older than 0.4 create none.
+        marker: The stamp of a file that the driver has created there. Without it, the database is looked for.
 
     Attributes:
         is_shared: Whether this host sees the driver's directory, and not merely one with the same path.

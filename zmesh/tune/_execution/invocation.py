@@ -65,8 +65,6 @@ def wrap_trainable_class(cls: type[Trainable], config: CheckpointConfig, pauses:
     """
     saves_by_default = config.checkpoint_at_end is None and cls.save_checkpoint is not Trainable.save_checkpoint
 
-    # This function is pickled by value and may run on a worker of an earlier release. The functions that it calls are
-    # pickled by name, so they must not be renamed.
     def run(values: dict[str, Any], /, **parameters: Any) -> None:
         trainable = cls(values, **parameters)
         save_on_stop = False  # whether to save a checkpoint if the trial is stopped now

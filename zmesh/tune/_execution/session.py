@@ -23,10 +23,9 @@ from zmesh.exceptions import ArgumentError, StoreFullError
 from zmesh.tune._execution.claims import Access
 from zmesh.tune.reporting import TrialStopped
 
-# The states that a trial's thread signals to its slot; see `Slot.advance`. A slot and its controller may run different
-# releases, so the strings must not change.
-REPORTED, PAUSED, IDLE, RETIRED = "reported", "paused", "idle", "spent"
-UNSTOPPABLE = "deaf"  # the trial keeps catching TrialStopped
+# The states that a trial's thread signals to its slot; see `Slot.advance`.
+REPORTED, PAUSED, IDLE, RETIRED = "reported", "paused", "idle", "retired"
+UNSTOPPABLE = "unstoppable"  # the trial keeps catching TrialStopped
 CLAIMED = "claimed"  # a rank of the trial waits for permission to access files
 
 CLAIM_POLL_S = 0.1  # a thread can be interrupted only between waits
@@ -36,8 +35,8 @@ CLAIM_POLL_S = 0.1  # a thread can be interrupted only between waits
 MAX_REPORTS_AFTER_STOP = 10
 MAX_REPORTS_WITHOUT_METRIC = 100  # a trial that awaits a misspelled stop metric may never end, so warn by then
 
-# A report: (iteration, timestamp, elapsed seconds, metrics, checkpoint). It is a plain tuple because it is sent between
-# releases and stored with pickled trials. Use the functions below to read its fields.
+# A report: (iteration, timestamp, elapsed seconds, metrics, checkpoint). It is a plain tuple because that is cheap to
+# send, and pickled results store it. Use the functions below to read its fields.
 Row = tuple[int, float, float, dict[str, Any], Checkpoint | None]
 
 

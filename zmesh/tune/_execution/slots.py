@@ -17,6 +17,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._base.stamps import Stamp
 from zmesh._base.user_modules import is_user_frame, package_of
 from zmesh._runs.checkpoints import LENT_DIR
 from zmesh._runs.interrupt import has_deferred_interrupt, interrupt, is_clean_exit
@@ -24,6 +25,7 @@ from zmesh._runs.settings import CheckpointConfig
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import TuneError
 from zmesh.runtime_context import get_runtime_context
+from zmesh.tune._execution.claims import Access
 from zmesh.tune._execution.host_folder import HostFolder
 from zmesh.tune._execution.invocation import run_function
 from zmesh.tune._execution.log_files import LogFiles
@@ -45,10 +47,11 @@ DELIVER_S = 0.1  # reports that need no decision are buffered for this long
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, because a call to `stop` queues behind it
 TRIAL_THREAD_NAME = "trial"  # the name of the thread that runs trials
 
-# The outcomes of a trial. A slot and its controller may run different releases, so the strings must not change.
+# The outcomes of a trial.
 ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
 
 Event = tuple[str, list[Row], str | None]  # (trial ID, its new reports, its outcome or None if it is still running)
+Reply = tuple[list[Event], str, tuple[str, list[Access]] | None]  # see `Slot.advance`
 
 
 class Slot:
@@ -57,19 +60,19 @@ class Slot:
     Args:
         parameters: {name: ref} for the keyword arguments that every trial receives.
         stop: {metric: value at which a trial stops}.
-        driver: The controller's hostname and pid, optionally followed by the marker for `HostFolder`. A slot in the
-            controller's own process never changes directory.
+        driver: The controller's hostname and pid. A slot in the controller's own process never changes directory.
         folder: The experiment directory.
         log_files: The file names for `LogFiles`, or ().
         checkpoint_config: Which checkpoints the experiment retains. None retains all.
         keep_cwd: Run trials in the driver's working directory instead of their own directories.
         isolate: Give each trial a fresh copy of the function and its captured variables, reseed the random generators,
             and retire the actor if a trial leaves a thread running.
+        marker: See `HostFolder`.
         replicas: The number of hosts that hold a copy of each checkpoint.
 
     Attributes:
         function: The function to tune. Set by a subclass.
-        chdir_setting: The driver's RAY_CHDIR_TO_TRIAL_DIR. With "0" there are no claims, which 0.4 would not accept.
+        chdir_setting: The driver's RAY_CHDIR_TO_TRIAL_DIR. With "0" there are no claims.
         repeated: The IDs of the trials that start afresh because of a conflict of claims.
     """
 
@@ -81,22 +84,23 @@ class Slot:
         self,
         parameters: dict[str, ObjectRef[Any]],
         stop: dict[str, float],
-        driver: tuple[Any, ...],
+        driver: tuple[str, int],
         folder: str,
         log_files: tuple[str, ...] = (),
         checkpoint_config: CheckpointConfig | None = None,
         keep_cwd: bool = False,
         isolate: bool = False,
+        marker: Stamp | None = None,
         replicas: int = 1,
     ) -> None:
         self._parameters = parameters
         self._stop = stop
         self._host = socket.gethostname()
-        self._has_own_process = driver[:2] != (self._host, os.getpid())
+        self._has_own_process = driver != (self._host, os.getpid())
         self._changes_directory = self._has_own_process and not keep_cwd
         # With `isolate`, each trial unpickles its own copy of the function from this ref.
         self._function_ref = api.put(self.function) if isolate and self._has_own_process else None
-        self._folder = HostFolder(folder, *driver[2:])
+        self._folder = HostFolder(folder, marker)
         self._scratch = os.path.join(self._folder.path, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
         self._checkpoint_config, self._replicas = checkpoint_config or CheckpointConfig(), replicas
@@ -122,7 +126,11 @@ class Slot:
         """Return the node ID, and the process details that are added to each result."""
         return get_runtime_context().get_node_id(), {"pid": os.getpid(), "hostname": self._host}
 
-    def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> tuple[Any, ...]:
+    def start_afresh(self, trial_ids: frozenset[str]) -> None:
+        """Set `repeated` for the next call of `run_trials`."""
+        self.repeated = trial_ids
+
+    def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> Reply:
         """Start running trials in sequence, and return as `advance` does. The slot must be idle.
 
         Args:
@@ -137,7 +145,7 @@ class Slot:
         self._thread.start()
         return self.advance()
 
-    def advance(self, decided: str = "", until: float | None = None) -> tuple[Any, ...]:
+    def advance(self, decided: str = "", until: float | None = None) -> Reply:
         """Wait until a trial needs a decision, all trials have finished, or there are reports to deliver.
 
         Args:
@@ -145,9 +153,9 @@ class Slot:
             until: The iteration up to which that trial may continue, or None to stop it.
 
         Returns:
-            (events, state). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
+            (events, state, claim). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
             REPORTED if a trial is running, and RETIRED if this process must not run further trials. If it is
-            CLAIMED, a trial's ID and its file accesses follow as further items, and the next call permits them.
+            CLAIMED, the claim is a trial's ID and its file accesses, and the next call permits them.
         """
         if self._sent_claim is not None:
             self._sent_claim.granted.set()
@@ -169,9 +177,9 @@ class Slot:
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
             events.append((running.request.trial_id, rows, None))
         if state != CLAIMED:
-            return events, state
+            return events, state, None
         self._sent_claim = claim = self._claims.popleft()
-        return events, state, claim.trial_id, claim.accesses
+        return events, state, (claim.trial_id, claim.accesses)
 
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial

@@ -113,7 +113,7 @@ def was_written_here(content: bytes) -> bool:
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
         connection.deserialize(content)
         row = connection.execute("select value from study where key = ?", (DRIVER,)).fetchone()
-    if row is None:  # written by an earlier release
+    if row is None:  # its driver had not started the experiment
         return False
     (view_digest, node_id, node_name), (own_digest, _, own_name) = stored.loads(row[0]), describe_driver()
     is_alive = any(node["NodeID"] == node_id and node["Alive"] for node in cluster.nodes())

@@ -1,7 +1,6 @@
 """Stores a report's metrics a second time, as pickles, if JSON would change their values or types.
 
-Earlier releases ignore this table. If one of them repeats an iteration, the new report has another timestamp, so the
-outdated row no longer matches it.
+If a trial repeats an iteration, the new report has another timestamp, so an outdated row no longer matches it.
 """
 
 import contextlib

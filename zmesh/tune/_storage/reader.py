@@ -86,7 +86,7 @@ def load_trials(
     """
 
     @cache
-    def remote_folders() -> set[str]:  # databases of earlier releases also refer to deleted checkpoints
+    def remote_folders() -> set[str]:  # a database may refer to checkpoints that were deleted
         files = [] if storage is None else storage.files("")
         return {str(parent) for name, _, _ in files for parent in pathlib.PurePath(name).parents}
 

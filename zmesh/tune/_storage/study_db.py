@@ -43,19 +43,18 @@ from zmesh.tune._storage.optuna_views import config_text
 from zmesh.tune._storage.reader import load_goals, load_settings, load_trials
 from zmesh.tune._storage.schema import (
     FILE,
-    FORMAT,
     TABLES,
     check_copy,
     connect,
     connect_to_read,
     disconnect,
-    format_version,
     is_intact,
     open_copy,
     pickle_trial,
     report_row,
 )
 from zmesh.tune._storage.uploads import Uploader
+from zmesh.tune._upgrade import upgrade_metadata, upgrade_tables
 from zmesh.tune.experiment import RUNNING, TERMINATED, Trial
 from zmesh.tune.search.searcher import _without_limiter
 
@@ -230,24 +229,21 @@ class StudyDB:
         return connection
 
     def _create_tables(self, connection: sqlite3.Connection, *, is_empty: bool) -> None:
-        """Create the tables of a new database, or mark one of an earlier format with the current format."""
+        """Create the tables of a new database, or those that an existing one lacks."""
         if is_empty:
             version_pragmas = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
             connection.executescript(
                 f"begin; {TABLES} {exact_metrics.TABLE} {optuna_views.TABLES} {version_pragmas} commit"
             )
             connection.execute("insert into studies values (1, ?)", (os.path.basename(self.folder),))
-        # Format 1 needs no conversion. It differs only in the names in its pickles, which can still be loaded.
-        if format_version(connection) < FORMAT:
-            try:
-                connection.executescript(f"begin; create table zmesh_format as select {FORMAT} as version; commit")
-            except sqlite3.Error as error:
-                connection.rollback()
-                self._warn(error)
+        try:
+            upgrade_tables(connection)
+        except sqlite3.Error as error:
+            connection.rollback()
+            self._warn(error)
 
     def increment_version(self) -> None:
         """Count a new start of the experiment, so that this copy supersedes any that have diverged."""
-        self._connection.execute(exact_metrics.TABLE)  # earlier releases did not create it
         (version,) = self._connection.execute("pragma user_version").fetchone()
         self._connection.execute(f"pragma user_version={version + 1}")
         self._has_started = True
@@ -348,7 +344,7 @@ class StudyDB:
         """Return the values stored by `set_metadata`, except the settings."""
         query = "select key, value from study where key != 'settings' and key not like ?"
         rows = self._connection.execute(query, (f"{damage.KEY_PREFIX}%",))
-        return {key: stored.loads(value) for key, value in rows}
+        return upgrade_metadata({key: stored.loads(value) for key, value in rows})
 
     def settings(self) -> Any:
         """Return the experiment's settings, or None if they could not be pickled.

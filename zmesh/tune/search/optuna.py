@@ -13,6 +13,7 @@ from zmesh._base.log import warn
 from zmesh._runs.metrics import MISSING, flat, lookup, score
 from zmesh._runs.types import Mode
 from zmesh.exceptions import ConfigError
+from zmesh.tune._upgrade import upgrade_optuna_search
 from zmesh.tune.search._variants import is_grid, parts, replaced, unflatten
 from zmesh.tune.search.sample import Categorical, Domain, Float, Function, Integer, Normal
 from zmesh.tune.search.searcher import Searcher
@@ -103,7 +104,7 @@ class OptunaSearch(Searcher):
             self._adopt_space(space)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__ |= {"_unfinished": {}, "_shadowed": {}} | state  # earlier releases did not store these
+        self.__dict__ |= upgrade_optuna_search(state)
 
     @property
     def _optuna(self) -> Any:
