@@ -5,11 +5,13 @@ import pathlib
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
 
+from zmesh.serve._routing.app_table import NO_DEPLOYMENT
 from zmesh.serve._routing.load_reports import RequestMetrics
 from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.listener import LISTEN
@@ -18,7 +20,7 @@ from zmesh.serve.config import HTTPOptions
 
 http_server = pytest.importorskip("zmesh.serve._server.http_server", reason="uvicorn is in the extra `libraries`")
 
-SETTINGS = {"name": "app", "idempotent": False, "backpressure": {"retry_after_s": 7}, "queued_max": 0, "prefix": "/"}
+SETTINGS = replace(NO_DEPLOYMENT, name="app", backpressure={"retry_after_s": 7}, queued_max=0, prefix="/")
 
 
 class Client(NamedTuple):
@@ -53,7 +55,9 @@ async def serving(folder: pathlib.Path, app: Any, asgi: Any = None, **http: Any)
     servable = UserCallable(app, (), {})
     servable.asgi = asgi or servable.asgi
     path = str(folder / "replica")
-    router: Any = SimpleNamespace(table={"app": {"prefix": "/", "sockets": [path], "created_at": 0.0}})
+    router: Any = SimpleNamespace(
+        table={"app": SimpleNamespace(prefix="/", sockets=[path], created_at=0.0, deployments={})}
+    )
     server = http_server.HTTPServer(
         "app",
         servable,

@@ -2,12 +2,14 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from zmesh.exceptions import ConfigError
 from zmesh.serve._routing import replica_pool
+from zmesh.serve._routing.app_table import NO_DEPLOYMENT
 from zmesh.serve._routing.hedging import BURST_MAX, HedgingPolicy
 from zmesh.serve.exceptions import RetiredError
 from zmesh.serve.handle import DeploymentHandle
@@ -48,7 +50,7 @@ class Replicas:
         self.pool = replica_pool.ReplicaPool("app/model")
         self.pool._turn = -1  # the first replica gets the first request
         entries = {name: ("here", name) for name in names}
-        self.pool.update({"replicas": entries, "idempotent": idempotent, "ongoing_max": 5}, "")
+        self.pool.update(replace(NO_DEPLOYMENT, replicas=entries, idempotent=idempotent, ongoing_max=5), "")
         self.pool.hedging["method"] = policy_with_latencies(*[0.0] * 20)
 
     def send(self, replica: replica_pool.RunningReplica) -> Any:

@@ -228,8 +228,9 @@ def test_a_draining_host_finishes_its_requests_after_its_replicas_are_replaced(t
 def replica_hosts(name: str) -> set[str]:
     """Return the hosts that have replicas of an application."""
     listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
-    entry = zmesh.get(listener.lookup.remote(name, None)) or {"deployments": {}}
-    return {host for deployment in entry["deployments"].values() for host, _ in deployment["replicas"].values()}
+    entry = zmesh.get(listener.lookup.remote(name, None))
+    deployments = entry.deployments if entry else {}
+    return {host for deployment in deployments.values() for host, _ in deployment.replicas.values()}
 
 
 def test_hosts_without_a_replica_answer_cors_preflights_and_check_the_token(three_nodes: Nodes) -> None:
@@ -302,8 +303,8 @@ def test_a_host_whose_processes_start_slowly_keeps_its_replica(second_host):
         serve.deployment(lambda: 1, num_replicas=2, ray_actor_options=options).bind(), name="slow", route_prefix=None
     )
     entry = zmesh.get(zmesh.get_actor(f"door-{second_host}", "serve").lookup.remote("slow", None))
-    (deployment,) = entry["deployments"].values()
-    assert len({host for host, _ in deployment["replicas"].values()}) == 2
+    (deployment,) = entry.deployments.values()
+    assert len({host for host, _ in deployment.replicas.values()}) == 2
     serve.delete("slow")
 
 
@@ -319,7 +320,7 @@ def test_the_first_bundle_of_each_replica_is_on_the_host_of_its_controller(secon
     serve.run(hosts, name="spread", route_prefix=None, **options)
     until(lambda: len(replica_hosts("spread")) == 2)
     entry = zmesh.get(zmesh.get_actor(f"door-{second_host}", "serve").lookup.remote("spread", None))
-    for host, actor in entry["deployments"]["hosts"]["replicas"].values():
+    for host, actor in entry.deployments["hosts"].replicas.values():
         own, first, second = zmesh.get(actor.call.remote("__call__", "", "", False))
         assert host == own == first != second
     serve.delete("spread")

@@ -460,7 +460,7 @@ def test_serving_continues_after_the_listener_and_the_controller_are_killed(clie
     assert serve.address() == address
     serve.run(Versioned.bind(6))
     assert fetch(client, "/")[1][0] == 6
-    kill(zmesh.get(listener.lookup.remote("default", None))["controller"])
+    kill(zmesh.get(listener.lookup.remote("default", None)).controller)
     assert fetch(client, "/")[1][0] == 6
 
 

@@ -80,8 +80,7 @@ def test_http_and_handles_find_a_model_in_the_same_replica(header: str) -> None:
 def replicas_of(app: str, deployment: str) -> list[Any]:
     listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
     return [
-        actor
-        for _, actor in zmesh.get(listener.table.remote(-1))[1][app]["deployments"][deployment]["replicas"].values()
+        actor for _, actor in zmesh.get(listener.table.remote(-1))[1][app].deployments[deployment].replicas.values()
     ]
 
 
@@ -267,7 +266,7 @@ def test_a_replicas_placement_group_holds_its_children_and_is_removed_with_it() 
     until(lambda: first not in groups())
     second = group()
     listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
-    controller = zmesh.get(listener.lookup.remote("default", None))["controller"]
+    controller = zmesh.get(listener.lookup.remote("default", None)).controller
     os.kill(zmesh.get(controller.__zmesh_call__.remote(lambda self: os.getpid())), signal.SIGKILL)
     until(lambda: second not in groups())
     third = group()

@@ -8,7 +8,7 @@ from zmesh.serve._server.route_table import RouteTable
 
 
 def entry(prefix, created_at=0.0):
-    return {"prefix": prefix, "sockets": [], "created_at": created_at}
+    return SimpleNamespace(prefix=prefix, sockets=[], created_at=created_at)
 
 
 @pytest.mark.parametrize(("path", "app"), [("/", "root"), ("/shop", "shop"), ("/shop/a/b", "shop"), ("/shops", "root")])

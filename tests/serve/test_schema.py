@@ -1,6 +1,7 @@
 """Conversions between applications and their descriptions in config files."""
 
 import pathlib
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -35,7 +36,11 @@ def test_a_config_file_overrides_the_options_of_an_imported_application(
     _, (oven,) = schema.read({"proxy_location": "EveryNode", "applications": [application]})
     assert oven.target.args == (8,), "args are converted to the pydantic model in the builder's annotation"
     assert oven.target.deployment._options.ray_actor_options == {"runtime_env": {"env_vars": {"A": "1"}}}
-    table = {"default": {"source": oven.target.source, "config": (0, ("/", {"Oven": oven.target.deployment._options}))}}
+    table = {
+        "default": SimpleNamespace(
+            source=oven.target.source, config=(0, ("/", {"Oven": oven.target.deployment._options}))
+        )
+    }
     assert schema.read(schema.running(table, serve.HTTPOptions()))[1][0].target.args == (8,)
     config["applications"][0]["deployments"].append({"name": "Till"})
     for invalid, text in (

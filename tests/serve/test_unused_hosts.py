@@ -109,7 +109,7 @@ def test_an_unused_host_can_update_the_application(nodes):
     assert handle.remote().result()[0] == 2
     used = [node for node in nodes.all if node not in unused(nodes.all)]
     assert second not in used
-    assert len({entry_on(node)["created_at"] for node in used}) == 1
+    assert len({entry_on(node).created_at for node in used}) == 1
     serve.run(Versioned.options(num_replicas=HOSTS, max_replicas_per_node=1).bind(2), route_prefix=None)
     assert not unused(nodes.all)
     until(lambda: replica_states() == {"RUNNING": HOSTS})
@@ -171,7 +171,7 @@ def test_autoscaling_spreads_to_unused_hosts(nodes):
     handle = serve.run(wait, route_prefix=None, **options)
     assert len(unused(nodes.all)) == HOSTS - SUCCESSORS
     responses = [handle.remote() for _ in range(2 * HOSTS)]
-    until(lambda: len(entry_on(nodes.all[0])["deployments"]["wait"]["replicas"]) == HOSTS - 1)
+    until(lambda: len(entry_on(nodes.all[0]).deployments["wait"].replicas) == HOSTS - 1)
     assert len(unused(nodes.all)) == 1
     for response in responses:
         response.cancel()
@@ -184,5 +184,5 @@ def test_replicas_find_the_only_host_that_has_their_resource(nodes):
     serve.run(
         Versioned.options(num_replicas=1, ray_actor_options={"resources": {"special": 1}}).bind(), route_prefix=None
     )
-    assert [host for host, _ in entry_on(nodes.all[0])["deployments"]["Versioned"]["replicas"].values()] == [special.id]
+    assert [host for host, _ in entry_on(nodes.all[0]).deployments["Versioned"].replicas.values()] == [special.id]
     assert serve.get_app_handle("default").remote().result(timeout_s=120)[0] == 0

@@ -63,7 +63,7 @@ class Row(dict[str, Any]):
 
 
 class _Term(str):
-    """Ray's term for a state or error. It also equals zmesh's term, which release 0.2.0 returned in its place."""
+    """Ray's term for a state or error. It also equals zmesh's term."""
 
     own: str
 

@@ -23,6 +23,7 @@ from zmesh.serve._controller import bootstrap, rolling_update
 from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._module_apps import pack
 from zmesh.serve._routing import event_loop, inline
+from zmesh.serve._routing.app_table import AppEntry
 from zmesh.serve._system_actors import find_listener, this_host
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, _is_same_value, _removes_setting
 from zmesh.serve.deployment import DeploymentPlan, has_app_factory
@@ -96,7 +97,7 @@ def run_in_replicas(
         reason = _why_replace(running, digest, options, prefix, source)
         if not reason:
             _warn_if_too_large(plans)
-            _wait_for_update(running["controller"].update.remote(options, prefix))
+            _wait_for_update(running.controller.update.remote(options, prefix))
             return
         _log.info("replacing the replicas of %r: %s", name, reason)
     created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
@@ -157,7 +158,7 @@ def _wait_for_update(ref: Any) -> None:
 
 
 def _why_replace(
-    running: dict[str, Any],
+    running: AppEntry,
     digest: str,
     options: dict[str, DeploymentOptions],
     prefix: str | None,
@@ -169,8 +170,8 @@ def _why_replace(
     new weights in a bucket. `zmesh serve deploy`, which sets `source`, is declarative instead: it leaves an unchanged
     application running.
     """
-    old_prefix, old_options = running["config"][1]
-    if running["digest"] != digest or (old_prefix is None) != (prefix is None):
+    old_prefix, old_options = running.config[1]
+    if running.digest != digest or (old_prefix is None) != (prefix is None):
         return "its code, its arguments, its version or an option that replicas start with has changed"
     for name, new in options.items():
         if _removes_setting(old_options[name].user_config, new.user_config):
@@ -194,12 +195,12 @@ def _why_replace(
     return ""
 
 
-def _has_outdated_replica(running: dict[str, Any]) -> bool:
+def _has_outdated_replica(running: AppEntry) -> bool:
     """Return whether the files of a replica have changed since it started."""
     calls = [
         replica.is_outdated.remote()
-        for deployment in running["deployments"].values()
-        for _, replica in deployment["replicas"].values()
+        for deployment in running.deployments.values()
+        for _, replica in deployment.replicas.values()
     ]
     if calls and api.wait(calls, num_returns=len(calls), timeout=_OUTDATED_TIMEOUT_S)[1]:
         return True

@@ -20,8 +20,8 @@ def outage_of(messages: list[str]) -> Outage:
 
 def ingress_outages(table: AppTable) -> list[Outage | None]:
     """Return the outage, if any, of the ingress of each application that serves HTTP."""
-    entries = [entry for entry in table.values() if entry["prefix"] is not None]
-    messages = [entry["deployments"][entry["ingress"]].get("outage") for entry in entries]
+    entries = [entry for entry in table.values() if entry.prefix is not None]
+    messages = [entry.deployments[entry.ingress].outage for entry in entries]
     return [outage_of([message]) if message else None for message in messages]
 
 
@@ -34,8 +34,8 @@ def health(table: AppTable, *, may_name: bool) -> tuple[int, str]:
     failed = [
         f"{app}/{name}"
         for app, entry in table.items()
-        for name, deployment in entry.get("deployments", {}).items()
-        if deployment.get("outage")
+        for name, deployment in entry.deployments.items()
+        if deployment.outage
     ]
     if not failed:
         return 200, "success"

@@ -24,7 +24,7 @@ def this_host() -> str:
 
 
 def listener_name(host: str) -> str:
-    """Return the actor name of a host's listener. Hosts with other releases look it up by this name."""
+    """Return the actor name of a host's listener."""
     return f"door-{host}"
 
 

@@ -31,8 +31,6 @@ T = TypeVar("T")
 class PerInstance:
     """A decorated function or method that has separate state for each instance of its class.
 
-    It is pickled with the user's class and may be loaded by another release, so its attribute names must not change.
-
     Args:
         function: The decorated function.
         factory: Creates the state, a callable, from the function. A method is bound first.
@@ -283,7 +281,7 @@ def _fail(result: Any, error: Exception) -> None:
 
 
 class _Factory:
-    """Creates the Batcher of a function. Other releases unpickle it, so its name and attributes must not change."""
+    """Creates the Batcher of a function."""
 
     def __init__(self, size_max: int, wait_s: float, concurrency: int, size_of: Callable[..., int] | None) -> None:
         _check_options(size_max, wait_s, concurrency)

@@ -34,7 +34,7 @@ class Deployment:
     Create one with `@serve.deployment`, and call `bind` to supply the constructor's arguments.
     """
 
-    _version: str | None = None  # kept out of DeploymentOptions, because controllers of earlier releases unpickle that
+    _version: str | None = None  # not in DeploymentOptions, because it affects only the application's digest
 
     def __init__(self, target: Callable[..., Any], options: DeploymentOptions) -> None:
         self._target = target

@@ -64,7 +64,7 @@ class ModelCache:
 
 
 class _Factory:
-    """Creates the ModelCache of a function. Other releases unpickle it, so its name and attribute must not change."""
+    """Creates the ModelCache of a function."""
 
     def __init__(self, number_max: int) -> None:
         self._number_max = number_max

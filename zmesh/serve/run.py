@@ -25,6 +25,7 @@ from zmesh.serve._deploy import (
     run_inline,
 )
 from zmesh.serve._routing import event_loop, inline
+from zmesh.serve._routing.app_table import AppEntry
 from zmesh.serve._system_actors import find_listener, nearest_listener
 from zmesh.serve.config import HTTPOptions, LoggingConfig, _warn_ignored, parse
 from zmesh.serve.deployment import Application, Deployment, deployment_of, plan_of
@@ -302,7 +303,7 @@ def status() -> ServeStatus:
     for name, entry in table.items():
         state, message, overviews = ApplicationStatus.RUNNING, "", {}
         try:
-            overviews = api.get(entry["controller"].status.remote())
+            overviews = api.get(entry.controller.status.remote())
         except MeshError as error:
             state, message = ApplicationStatus.UNHEALTHY, str(error)
         deployments = {
@@ -314,9 +315,9 @@ def status() -> ServeStatus:
         elif states - {DeploymentStatus.HEALTHY}:
             state = ApplicationStatus.DEPLOYING
         messages = [message, *(f"{key}: {value.message}" for key, value in deployments.items() if value.message)]
-        messages += port_errors if entry["prefix"] is not None else []
+        messages += port_errors if entry.prefix is not None else []
         applications[name] = ApplicationStatusOverview(
-            state, "; ".join(filter(None, messages)), entry["created_at"], entry["prefix"], deployments
+            state, "; ".join(filter(None, messages)), entry.created_at, entry.prefix, deployments
         )
     return ServeStatus(applications, proxies)
 
@@ -393,7 +394,7 @@ def get_deployment_handle(deployment_name: str, app_name: str = "default") -> De
         RayServeException: The application or the deployment does not exist.
     """
     if inline.find(app_name, deployment_name) is None:
-        deployments = _app_entry(app_name)["deployments"]
+        deployments = _app_entry(app_name).deployments
         if deployment_name not in deployments:
             raise RayServeException(
                 f"application {app_name!r} has no deployment {deployment_name!r}; "
@@ -408,10 +409,10 @@ def get_app_handle(name: str) -> DeploymentHandle:
     Raises:
         RayServeException: The application does not exist.
     """
-    return DeploymentHandle(inline.ingress_name(name) or _app_entry(name)["ingress"], name)
+    return DeploymentHandle(inline.ingress_name(name) or _app_entry(name).ingress, name)
 
 
-def _app_entry(name: str) -> dict[str, Any]:
+def _app_entry(name: str) -> AppEntry:
     """Return an application's entry in the listener's table. Raises RayServeException if it has none."""
     with event_loop.may_wait():  # a replica may block its event loop here: the listener replies immediately
         listener = find_listener()
@@ -422,7 +423,7 @@ def _app_entry(name: str) -> dict[str, Any]:
         raise RayServeException(
             f"application {name!r} does not exist; running applications: {', '.join(table) or 'none'}"
         )
-    entry: dict[str, Any] = table[name]
+    entry: AppEntry = table[name]
     return entry
 
 

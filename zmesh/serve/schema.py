@@ -10,6 +10,7 @@ from typing import Any
 
 from zmesh.exceptions import ConfigError
 from zmesh.serve._importer import Importer
+from zmesh.serve._routing.app_table import AppTable
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig, _warn_ignored
 from zmesh.serve.deployment import Application, Deployment, _copy_application, deployment_of, parts_of
 
@@ -192,7 +193,7 @@ def describe(import_paths: Sequence[str]) -> dict[str, Any]:
     return {"http_options": {"host": "127.0.0.1", "port": 8000}, "applications": applications}
 
 
-def running(table: Mapping[str, Any], http: HTTPOptions) -> dict[str, Any]:
+def running(table: AppTable, http: HTTPOptions) -> dict[str, Any]:
     """Return a config that describes the running applications.
 
     Args:
@@ -202,8 +203,8 @@ def running(table: Mapping[str, Any], http: HTTPOptions) -> dict[str, Any]:
     """
     applications = []
     for name, entry in table.items():
-        _, (prefix, options) = entry["config"]
-        values = {"name": name, "route_prefix": prefix, **entry["source"]}
+        _, (prefix, options) = entry.config
+        values = {"name": name, "route_prefix": prefix, **entry.source}
         applications.append(
             {**values, "deployments": [_non_default_options(deployment) for deployment in options.values()]}
         )

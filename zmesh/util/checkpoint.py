@@ -41,7 +41,7 @@ class Store:
     """
 
     __zmesh_unhashed__ = ("_origin",)
-    _origin: tuple[str, stamps.Stamp] | None = None  # see `_origin_of`; earlier releases do not set it
+    _origin: tuple[str, stamps.Stamp] | None = None  # see `_origin_of`; a stored pickle may lack it
 
     def __init__(self, path: str | os.PathLike[str], keep: int = 2) -> None:
         keep = as_integer("keep", keep, 1, INT32_MAX)

@@ -152,8 +152,8 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def retrieve_result_callback(self, out: "Future[Any]") -> Any:
         """Return the results of a finished batch."""
-        results, seconds, *warnings = out.result()
-        for warning in warnings:  # workers of all releases return these with the results
+        results, seconds, warnings = out.result()
+        for warning in warnings:
             warn("joblib.lost_write", warning)
         if (workers := self._workers) is not None:  # a batch must also outweigh a distant client's round trip
             seconds *= min(1.0, 4 * STALL_S / workers._stall_s)
@@ -209,12 +209,12 @@ def _size(value: Any) -> int:
     return max(sys.getsizeof(value), *(getattr(buffer, "nbytes", 0) for buffer in (value, data)))
 
 
-def _run(batch: Any) -> tuple[Any, ...]:
-    """Run a batch in a worker. Return the results and the seconds that it took, followed by any warnings."""
+def _run(batch: Any) -> tuple[Any, float, list[str]]:
+    """Run a batch in a worker. Return the results, the seconds that it took, and warnings."""
     started_s = monotonic()
     register()  # its calls may name the backend, too
     batch.items = [
         (function, tuple(map(value_of, args)), {name: value_of(arg) for name, arg in kwargs.items()})
         for function, args, kwargs in batch.items
     ]
-    return batch(), monotonic() - started_s, *written_copies()
+    return batch(), monotonic() - started_s, written_copies()

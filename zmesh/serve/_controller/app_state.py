@@ -5,9 +5,6 @@ hosts in the same order. The first reachable one is the leader, and decides how 
 network partition each side has its own leader; one of them remains when the partition heals.
 
 A host's *share* is the number of a deployment's replicas that the leader assigns to it.
-
-Controllers of different releases exchange `HostReport` and `DeploymentReport` as pickles, so their module, names and
-fields must not change.
 """
 
 import functools

@@ -3,7 +3,6 @@
 They outlive the program that deployed the application. On other hosts they are created by a task, which runs in the
 program's environment, so that the program's modules and files are available.
 
-Hosts with other releases unpickle `AppSpec` and `_start_on_host` from this module, so neither may be moved or renamed.
 Controllers create those of other hosts through their spec, so they do not import this module.
 """
 
@@ -26,7 +25,7 @@ class AppSpec(BaseAppSpec):
     __slots__ = ()
 
     async def start_controller(self, host: str) -> Any:
-        """Run a task on the host, which creates the actors with the code of its own release."""
+        """Run a task on the host, which creates the actors there."""
         on_host = NodeAffinitySchedulingStrategy(host)
         start = remote_function.remote(_start_on_host).options(num_cpus=0, scheduling_strategy=on_host)
         return await start.remote(self, host)

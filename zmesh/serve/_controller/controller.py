@@ -23,7 +23,7 @@ from zmesh.serve._controller.autoscaling import Autoscaler
 from zmesh.serve._controller.peers import Peers
 from zmesh.serve._controller.replica_set import CALLS_MAX, OTHER_HOSTS, RETRY_DELAY_S, HostContext, ReplicaSet
 from zmesh.serve._outages import outage_of
-from zmesh.serve._routing.app_table import AppEntry
+from zmesh.serve._routing.app_table import AppEntry, DeploymentEntry
 from zmesh.serve._server import forwarding
 from zmesh.serve._server.listener import WAITING_CLIENT
 from zmesh.serve._server.user_callable import wait_forever
@@ -42,9 +42,6 @@ _replica_gauge = Gauge("zmesh_serve_replicas", "Number of running replicas.", ("
 
 class Controller:
     """The controller actor. All methods run in its event loop, and every change ends in `_reconcile`.
-
-    Drivers, listeners and controllers of other releases call its public methods, so their names, arguments and results
-    must stay compatible.
 
     Args:
         spec: The application.
@@ -116,11 +113,11 @@ class Controller:
         self._context.controller = runtime_context.get_runtime_context().current_actor
         _, self._context.directory = await self._listener.settings.remote()
         published: AppEntry | None = await self._listener.lookup.remote(self._name, None)
-        if published is not None and published["created_at"] == self._spec.created_at:  # this actor has been restarted
-            self._state.own.config, self._state.own.desired = published["config"], published["desired"]
+        if published is not None and published.created_at == self._spec.created_at:  # this actor has been restarted
+            self._state.own.config, self._state.own.desired = published.config, published.desired
         elif published is not None and self._spec.scarce:
             self._context.short_of_resources = True
-            self._spawn(self._reclaim_resources(published["controller"]))
+            self._spawn(self._reclaim_resources(published.controller))
         await self._peers.begin()
         self._peers_known = True
         self._reconcile()
@@ -354,26 +351,27 @@ class Controller:
 
     def entry(self) -> AppEntry:
         """Return the application's entry in the listener's table: its replicas and their routing settings."""
-        return {
-            "prefix": self._context.prefix,
-            "ingress": self._ingress,
-            "source": self._spec.source,
-            "digest": self._spec.digest,
-            "controller": self._context.controller,
-            "created_at": self._spec.created_at,
-            "config": self._state.own.config,
-            "desired": self._state.own.desired,
-            "sockets": self._sockets,
-            "deployments": {
-                name: {
-                    **replica_set.settings(),
-                    "controller": self._context.controller,
-                    "replicas": self._state.replicas(name),
-                    "outage": self._outage(name),
-                }
-                for name, replica_set in self._replica_sets.items()
-            },
+        deployments = {
+            name: DeploymentEntry(
+                **vars(replica_set.settings()),
+                controller=self._context.controller,
+                replicas=self._state.replicas(name),
+                outage=self._outage(name),
+            )
+            for name, replica_set in self._replica_sets.items()
         }
+        return AppEntry(
+            prefix=self._context.prefix,
+            ingress=self._ingress,
+            source=self._spec.source,
+            digest=self._spec.digest,
+            controller=self._context.controller,
+            created_at=self._spec.created_at,
+            config=self._state.own.config,
+            desired=self._state.own.desired,
+            sockets=self._sockets,
+            deployments=deployments,
+        )
 
     def _outage(self, deployment: str) -> str:
         """Return the most severe reason why a deployment has no replica on any host, or "" if it has one."""
@@ -592,7 +590,8 @@ class Controller:
 
     async def _unpublish_and_exit(self) -> None:
         """Exit because the application was deleted on another host, or never went live."""
-        if (await self._listener.lookup.remote(self._name, None) or {}).get("controller") == self._context.controller:
+        published: AppEntry | None = await self._listener.lookup.remote(self._name, None)
+        if published is not None and published.controller == self._context.controller:
             await self._listener.unpublish.remote(self._name)
         await self._exit()
 
@@ -600,7 +599,7 @@ class Controller:
         """Exit, handing open connections to the replicas of other applications, which can route any request."""
         self._context.deleted = True
         _, table = await self._listener.table.remote(-1)
-        await self.retire([path for entry in table.values() for path in entry["sockets"]])
+        await self.retire([path for entry in table.values() for path in entry.sockets])
 
     async def retire(self, sockets: Sequence[str] = ()) -> None:
         """Drain and stop all replicas on this host, then exit.

@@ -73,7 +73,7 @@ class HostContext:
 
 
 class ReplicaState(enum.Enum):
-    """The lifecycle of a replica. Reports hold the names as strings, because other releases read them."""
+    """The lifecycle of a replica. Reports hold the names, which `serve.status` shows."""
 
     STARTING = enum.auto()
     RUNNING = enum.auto()
@@ -256,16 +256,16 @@ class ReplicaSet:
     def settings(self) -> DeploymentSettings:
         """Return the settings that replicas and routers need."""
         options = self.options
-        return {
-            "name": options.name,
-            "prefix": self._context.prefix,
-            "ongoing_max": cast(int, options.max_ongoing_requests),  # the default is filled in before deploying
-            "queued_max": options.max_queued_requests,
-            "backpressure": options.backpressure_config,
-            "idempotent": options.idempotent,
-            "logging": options.logging_config,
-            "scaled": self.autoscaler is not None,
-        }
+        return DeploymentSettings(
+            name=options.name,
+            prefix=self._context.prefix,
+            ongoing_max=cast(int, options.max_ongoing_requests),  # the default is filled in before deploying
+            queued_max=options.max_queued_requests,
+            backpressure=options.backpressure_config,
+            idempotent=options.idempotent,
+            logging=options.logging_config,
+            scaled=self.autoscaler is not None,
+        )
 
     def _spawn(self, coroutine: Any) -> "asyncio.Task[Any]":
         task: asyncio.Task[Any] = asyncio.ensure_future(coroutine)

@@ -1,14 +1,13 @@
-"""The entries of a listener's application table, which controllers publish and routers read.
+"""The entries of a listener's application table, which controllers publish and routers read."""
 
-They are plain dictionaries and tuples, because hosts with different releases exchange them as pickles.
-"""
-
-from typing import Any, NotRequired, TypedDict
+from dataclasses import dataclass
+from typing import Any
 
 from zmesh.serve.config import LoggingConfig
 
 
-class DeploymentSettings(TypedDict):
+@dataclass(frozen=True)
+class DeploymentSettings:
     """The options of a deployment that its replicas and their callers need."""
 
     name: str
@@ -21,15 +20,33 @@ class DeploymentSettings(TypedDict):
     scaled: bool  # it has an autoscaler, so replicas and callers report their load
 
 
+@dataclass(frozen=True)
 class DeploymentEntry(DeploymentSettings):
     """A deployment's settings, with its replicas on all hosts."""
 
     controller: Any  # handle of the controller that receives load reports
     replicas: dict[str, tuple[str, Any]]  # {tag: (host, actor handle)}
-    outage: NotRequired[str]  # the failure that left it without replicas, or ""; earlier releases omit the key
+    outage: str  # the failure that left it without replicas, or ""
 
 
-class AppEntry(TypedDict):
+# Stands for a deployment that is unknown or gone.
+NO_DEPLOYMENT = DeploymentEntry(
+    name="",
+    prefix=None,
+    ongoing_max=1,
+    queued_max=-1,
+    backpressure={},
+    idempotent=False,
+    logging=None,
+    scaled=False,
+    controller=None,
+    replicas={},
+    outage="",
+)
+
+
+@dataclass(frozen=True)
+class AppEntry:
     """One version of an application, as published by its controller on the listener's host."""
 
     prefix: str | None  # the route prefix, or None if it does not serve HTTP

@@ -4,7 +4,7 @@ import asyncio
 import functools
 import os
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from concurrent import futures
 from hashlib import blake2b
 from typing import Any
@@ -19,6 +19,7 @@ from zmesh.exceptions import (
 )
 from zmesh.serve._outages import Outage
 from zmesh.serve._routing import event_loop
+from zmesh.serve._routing.app_table import NO_DEPLOYMENT, DeploymentEntry
 from zmesh.serve._routing.hedging import HedgingPolicy
 from zmesh.serve._routing.load_reports import LoadReporter
 from zmesh.serve._system_actors import this_host
@@ -60,7 +61,7 @@ class ReplicaPool:
         self.loop = asyncio.get_running_loop()
         self.name, self._on_empty = name, on_empty
         self.replicas: dict[str, RunningReplica] = {}  # {tag: replica}
-        self.settings: Mapping[str, Any] = {}  # a DeploymentEntry, or empty if the deployment is gone
+        self.settings = NO_DEPLOYMENT
         self.unavailable_reason = ""  # "" while the deployment exists
         self._failure = ""  # why requests fail instead of waiting for a replica
         self.waiting: deque[tuple[asyncio.Future[RunningReplica], str]] = deque()  # (waiter, affinity key or "")
@@ -69,16 +70,16 @@ class ReplicaPool:
         self._turn = int.from_bytes(os.urandom(2))
         self._reporter = LoadReporter(lambda: len(self.waiting), self._report)
 
-    def update(self, settings: Mapping[str, Any] | None, reason: str) -> None:
+    def update(self, settings: DeploymentEntry | None, reason: str) -> None:
         """Apply an update from the listener. If `settings` is None, the deployment is gone, and `reason` says why."""
         self.unavailable_reason = reason if settings is None else ""
-        self.settings = settings or {}
-        outage = self.settings.get("outage", "")
+        self.settings = settings or NO_DEPLOYMENT
+        outage = self.settings.outage
         broken = f"is unavailable: {outage}" if outage.startswith(Outage.BROKEN) else ""
         self._failure = self.unavailable_reason or broken
-        replicas: dict[str, Any] = self.settings.get("replicas", {})
         self.replicas = {
-            tag: self.replicas.get(tag) or RunningReplica(tag, *replica) for tag, replica in replicas.items()
+            tag: self.replicas.get(tag) or RunningReplica(tag, *replica)
+            for tag, replica in self.settings.replicas.items()
         }
         self._dispatch()
 
@@ -91,7 +92,7 @@ class ReplicaPool:
         """
         replica = None if self.waiting else self._choose(sticky, prefer_remote=prefer_remote)
         if replica is None:
-            limit = self.settings.get("queued_max", -1)
+            limit = self.settings.queued_max
             if 0 <= limit <= len(self.waiting):
                 raise BackPressureError(
                     f"{self.name}: all {len(self.replicas)} replicas are busy and {len(self.waiting)} requests are "
@@ -101,7 +102,7 @@ class ReplicaPool:
                 raise DeploymentUnavailableError(f"{self.name} {self._failure}")
             waiter: asyncio.Future[RunningReplica] = asyncio.get_running_loop().create_future()
             self.waiting.append((waiter, sticky))
-            if self.settings.get("scaled"):
+            if self.settings.scaled:
                 self._reporter.changed()
             try:
                 return await waiter
@@ -157,7 +158,7 @@ class ReplicaPool:
         if len(candidates) > 1:
             self._turn += 1
             candidates = candidates[self._turn % len(candidates) :] + candidates[: self._turn % len(candidates)]
-        best, limit = None, self.settings.get("ongoing_max", 1)
+        best, limit = None, self.settings.ongoing_max
         for replica in candidates:
             if replica.ongoing < limit and (
                 best is None
@@ -168,12 +169,12 @@ class ReplicaPool:
         return best
 
     def _with_free_slot(self) -> list[RunningReplica]:
-        limit = self.settings.get("ongoing_max", 1)
+        limit = self.settings.ongoing_max
         return [replica for replica in self.replicas.values() if replica.ongoing < limit]
 
     def _report(self, count: int) -> None:
         worker_id = runtime_context.get_runtime_context().get_worker_id()
-        self.settings["controller"].report_load.remote(self.settings["name"], worker_id, count)
+        self.settings.controller.report_load.remote(self.settings.name, worker_id, count)
 
     def call_nowait(self, send: SendRequest, sticky: str, *, idempotent: bool | None) -> "PendingRequest | None":
         """A fast path for `call` that needs no task, which saves two event loop iterations.
@@ -231,7 +232,7 @@ class ReplicaPool:
         Raises:
             ConfigError: The deployment is not idempotent.
         """
-        if not self.unavailable_reason and not self.settings.get("idempotent"):
+        if not self.unavailable_reason and not self.settings.idempotent:
             raise ConfigError(
                 f"{self.name}: hedge=True may run a request twice, so the deployment needs idempotent=True"
             )
@@ -308,7 +309,7 @@ class ReplicaPool:
         if isinstance(error, ActorDiedError) and not error.may_have_run:
             return deaths
         if idempotent is None:
-            idempotent = bool(self.settings.get("idempotent"))
+            idempotent = self.settings.idempotent
         if not idempotent or deaths + 1 >= REPLICA_FAILURES_MAX:
             raise DeploymentUnavailableError(
                 f"{self.name}: the replica died while handling this request, which may have run. A deployment with "

@@ -97,9 +97,9 @@ class Router:
     def _apply_table(self, table: AppTable) -> None:
         self.table = table
         if (replica := context.current.replica) is not None and (entry := table.get(replica.app_name)) is not None:
-            settings, own = entry["deployments"].get(replica.deployment), self._own_version.get(replica.app_name)
-            is_listed = settings is not None and replica.replica_tag in settings["replicas"]
-            if is_listed or (own is not None and entry["created_at"] == own["created_at"]):
+            settings, own = entry.deployments.get(replica.deployment), self._own_version.get(replica.app_name)
+            is_listed = settings is not None and replica.replica_tag in settings.replicas
+            if is_listed or (own is not None and entry.created_at == own.created_at):
                 self._own_version, self._is_listed = {replica.app_name: entry}, True
         for (app, deployment), pool in self._pools.items():
             pool.update(self._settings(app, deployment), self._missing_reason)
@@ -114,12 +114,10 @@ class Router:
     def _settings(self, app: str, deployment: str) -> DeploymentEntry | None:
         """Return a deployment's settings. A replaced replica finishes its requests within its own version."""
         own = (
-            None
-            if self.closed or app not in self._own_version
-            else self._own_version[app]["deployments"].get(deployment)
+            None if self.closed or app not in self._own_version else self._own_version[app].deployments.get(deployment)
         )
-        current = self.table[app]["deployments"].get(deployment) if app in self.table else None
-        return own if own and own["replicas"] else current
+        current = self.table[app].deployments.get(deployment) if app in self.table else None
+        return own if own and own.replicas else current
 
     def _leave_version(self) -> None:
         """Switch to the current version, because a deployment of a replaced version has no replicas left."""

@@ -73,11 +73,11 @@ class HTTPServer:
         self.connections: set[Any] = set()  # HTTP connections, and uvicorn's WebSockets
         self.running: set[Any] = set()  # the tasks of requests: the event loop holds only weak references
         self.app_state: dict[str, Any] = {}
-        self.routes = RouteTable(router, app, settings["prefix"])
+        self.routes = RouteTable(router, app, settings.prefix)
         self.retiring = False
         self.buffer = memoryview(bytearray(READ_BYTES_MAX))  # shared: connections copy what they read immediately
         self.failover: FailoverClient | None = None  # None with TLS, whose connections cannot move
-        self.idempotent = bool(settings["idempotent"])
+        self.idempotent = settings.idempotent
         self.keep_alive_s = http.keep_alive_timeout_s
         self.body_bytes_max = http.max_body_bytes
         self._queue = RequestQueue(app, servable, limiter, self.routes, settings, path)

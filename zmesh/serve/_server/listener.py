@@ -51,9 +51,6 @@ WAITING_CLIENT = "door"  # the source of the load report for an HTTP client that
 class Listener:
     """The listener actor. Each host that takes part in Serve has one.
 
-    Drivers, routers and listeners of other releases call its public methods, so their names, arguments and results must
-    stay compatible.
-
     Args:
         http: The HTTP options.
     """
@@ -187,7 +184,7 @@ class Listener:
             ConfigError: Another application has the prefix.
         """
         for other, entry in self._table.items():
-            if other != name and other not in others and prefix is not None and entry["prefix"] == prefix:
+            if other != name and other not in others and prefix is not None and entry.prefix == prefix:
                 raise ConfigError(
                     f"application {other!r} already uses the route prefix {prefix!r}; pass a different route_prefix "
                     f"for {name!r}, or call serve.delete({other!r}) first"
@@ -196,7 +193,7 @@ class Listener:
 
     async def controllers(self) -> dict[tuple[str, bool], Any]:
         """Return {(application, whether the version is starting): its controller} for this host."""
-        running = {(name, False): entry["controller"] for name, entry in self._table.items()}
+        running = {(name, False): entry.controller for name, entry in self._table.items()}
         return running | {(name, True): controller for name, controller in self._starting.items()}
 
     async def join_applications(self) -> None:
@@ -247,7 +244,7 @@ class Listener:
         return max(time.time(), self._latest_timestamp(name) + 0.001)
 
     def _latest_timestamp(self, name: str) -> float:
-        return max(self._table[name]["created_at"] if name in self._table else 0.0, self._deleted_at.get(name, 0.0))
+        return max(self._table[name].created_at if name in self._table else 0.0, self._deleted_at.get(name, 0.0))
 
     async def version_state(self, name: str, created_at: float) -> str:
         """Return "deleted" or "replaced" for an obsolete version of an application, or "" for the latest."""
@@ -260,17 +257,17 @@ class Listener:
 
         The listener sends that request, because the newer controller might itself be replaced at any moment.
         """
-        if await self.version_state(name, entry["created_at"]):
-            entry["controller"].retire.remote(self._table[name]["sockets"] if name in self._table else ())
+        if await self.version_state(name, entry.created_at):
+            entry.controller.retire.remote(self._table[name].sockets if name in self._table else ())
             return
-        old_controller = self._table[name]["controller"] if name in self._table else None
+        old_controller = self._table[name].controller if name in self._table else None
         async with self._changed:
             self._table = {**self._table, name: entry}
             self._version += 1
             self._changed.notify_all()
         self._update_accepting()
-        if old_controller is not None and old_controller != entry["controller"]:
-            old_controller.retire.remote(entry["sockets"])
+        if old_controller is not None and old_controller != entry.controller:
+            old_controller.retire.remote(entry.sockets)
 
     async def unpublish(self, name: str) -> Any:
         """Remove an application from the table. Return its controller, or None if it is not running or starting."""
@@ -284,7 +281,7 @@ class Listener:
         self._update_accepting()
         if self._failover is not None:
             self._failover.app_deleted(name)
-        return entry["controller"] if entry else self._starting.get(name)
+        return entry.controller if entry else self._starting.get(name)
 
     async def members(self, known: list[str]) -> list[str]:
         """Long poll: return the IDs of all live hosts, this one first, as soon as they differ from `known`."""
@@ -301,13 +298,13 @@ class Listener:
         That is the case when the applications have no replicas yet, or when there is no application.
         """
         for name, entry in self._table.items():
-            self._ensure_failover().set_replicas(name, entry["sockets"])
+            self._ensure_failover().set_replicas(name, entry.sockets)
         if self._listening is None:
             return
-        entries = [entry for entry in self._table.values() if entry["prefix"] is not None]
+        entries = [entry for entry in self._table.values() if entry.prefix is not None]
         loop = asyncio.get_running_loop()
         loop.remove_reader(self._listening.fileno())
-        if entries and not any(entry["sockets"] for entry in entries):
+        if entries and not any(entry.sockets for entry in entries):
             loop.add_reader(self._listening.fileno(), self._accept_waiting_client)
         elif not entries and (self._opened_port or self._deleted_at):
             loop.add_reader(self._listening.fileno(), self._respond_without_app)
@@ -337,9 +334,9 @@ class Listener:
             while True:
                 version, entries = (
                     self._version,
-                    [entry for entry in self._table.values() if entry["prefix"] is not None],
+                    [entry for entry in self._table.values() if entry.prefix is not None],
                 )
-                paths = [path for entry in entries for path in entry["sockets"]]
+                paths = [path for entry in entries for path in entry.sockets]
                 self._turn += 1
                 for path in paths[self._turn % max(1, len(paths)) :] + paths:
                     with contextlib.suppress(OSError):  # the replica has died
@@ -351,7 +348,7 @@ class Listener:
                 if not paths and version != self._scale_up_version:
                     self._scale_up_version = version
                     for entry in entries:
-                        entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
+                        entry.controller.report_load.remote(entry.ingress, WAITING_CLIENT, 1)
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.table(version), PEEK_TIMEOUT_S if paths else None)
 

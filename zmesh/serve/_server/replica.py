@@ -43,9 +43,6 @@ _GENERATORS = (GeneratorType, AsyncGeneratorType)
 class Replica:
     """The replica actor. All methods run in its event loop.
 
-    Handles and replicas of other releases call its public methods, so their names, arguments and results must stay
-    compatible.
-
     Args:
         app: Name of the application.
         tag: Name of the replica.
@@ -60,11 +57,11 @@ class Replica:
         self._blob = blob
         self._settings = settings
         self._refs = refs
-        self._context = ReplicaContext(app, settings["name"], tag)
-        self._limiter = ConcurrencyLimiter(settings["ongoing_max"])
-        self._reconfigure_limiter = ConcurrencyLimiter(settings["ongoing_max"])
-        self._logging: LoggingConfig = settings["logging"] or LoggingConfig()
-        self._metrics = RequestMetrics(app, settings["name"], log=self._logging.enable_access_log)
+        self._context = ReplicaContext(app, settings.name, tag)
+        self._limiter = ConcurrencyLimiter(settings.ongoing_max)
+        self._reconfigure_limiter = ConcurrencyLimiter(settings.ongoing_max)
+        self._logging: LoggingConfig = settings.logging or LoggingConfig()
+        self._metrics = RequestMetrics(app, settings.name, log=self._logging.enable_access_log)
         self._servable: UserCallable | None = None
         self._http_server: Any = None
         self._lifespan: Lifespan | None = None  # used only if there is no HTTP server to run the lifespan
@@ -100,14 +97,14 @@ class Replica:
         with self._inputs.recording([*args, *kwargs.values()]):
             with event_loop.constructing():
                 servable = UserCallable(target, args, kwargs)
-            event_loop.adopt_running_loop(min(self._settings["ongoing_max"], THREADS_MAX))
+            event_loop.adopt_running_loop(min(self._settings.ongoing_max, THREADS_MAX))
             if servable.init is not None:
                 await servable.init
             self._servable, self._reconfigurer = servable, Reconfigurer(servable, self._limiter)
             self._context.servable_object = servable.object
             await self.reconfigure(user_config)
         await self.check_health()
-        if self._settings["scaled"]:
+        if self._settings.scaled:
             tag, name = self._context.replica_tag, self._context.deployment
             reporter = LoadReporter(
                 lambda: self._limiter.ongoing, lambda count: controller.report_load.remote(name, tag, count)

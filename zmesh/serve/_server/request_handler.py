@@ -84,7 +84,7 @@ class RequestHandler:
         self._routes = routes
         self._http = http
         self._token = http.token and http.token.encode()
-        self._backpressure = settings["backpressure"]
+        self._backpressure = settings.backpressure
         self._path = path
         self._metrics = metrics
         self._is_draining = is_draining

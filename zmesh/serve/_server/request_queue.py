@@ -42,12 +42,12 @@ class RequestQueue:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._app = app
-        self._deployment = settings["name"]
+        self._deployment = settings.name
         self._asgi = servable.handle_http if servable.asgi is None else servable.asgi
         self._limiter = limiter
         self._routes = routes
         self._path = path
-        self._queued_max = settings["queued_max"]
+        self._queued_max = settings.queued_max
         self._queue: dict[Connection, None] = {}  # connections whose request waits for a slot
         self._transfer_timer: asyncio.TimerHandle | None = None
         self._offload_task: asyncio.Task[None] | None = None

@@ -54,10 +54,10 @@ class RouteTable:
         # Other replicas may learn of this application, and transfer requests here, before this table lists it.
         if self._app not in table and self._prefix is not None:
             routes.append(Route(self._prefix, self._app, []))
-        for app in sorted(table, key=lambda name: table[name]["created_at"]):  # if two share a prefix, the newer wins
-            prefix = table[app]["prefix"]
+        for app in sorted(table, key=lambda name: table[name].created_at):  # if two share a prefix, the newer wins
+            prefix = table[app].prefix
             if prefix is not None:
-                routes.append(Route(prefix, app, table[app]["sockets"]))
+                routes.append(Route(prefix, app, table[app].sockets))
         self._routes = {route.prefix.rstrip("/"): route for route in routes}
         self._prefix_max = max(map(len, self._routes), default=0)
         self._cache = {}
@@ -95,7 +95,7 @@ class RouteTable:
         route = self.find_other_app(path)
         if route is not None:
             entry = self._router.table[route.app]
-            entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
+            entry.controller.report_load.remote(entry.ingress, WAITING_CLIENT, 1)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REPLICA_START_TIMEOUT_S):
                 while (route := self.find(path)) is not None:
@@ -115,11 +115,11 @@ class RouteTable:
     def ingress_of(self, app: str) -> str:
         """Return the name of an application's ingress deployment."""
         table: AppTable = self._router.table
-        return table[app]["ingress"]
+        return table[app].ingress
 
     def remote_replicas(self, deployment: str) -> list[Any]:
         """Return the actor handles of the replicas that a deployment of this application has on other hosts."""
         entry = self._router.table.get(self._app)
-        if entry is None or deployment not in entry["deployments"]:
+        if entry is None or deployment not in entry.deployments:
             return []
-        return [actor for host, actor in entry["deployments"][deployment]["replicas"].values() if host != this_host()]
+        return [actor for host, actor in entry.deployments[deployment].replicas.values() if host != this_host()]
