@@ -9,6 +9,7 @@ import tempfile
 import time
 import zipfile
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from zmesh._options import archives
 from zmesh._options.job_directories import COPY_MARK
@@ -19,6 +20,23 @@ from zmesh._runtime.files.sending import selection
 
 LAYOUT = ".zmesh-layout"  # the last entry of a job's package
 _EXIT_S = 5.0  # the processes of a job that has just finished may hold its copy for this long
+
+
+class JobCopy(NamedTuple):
+    """The copy in which an attempt of a job has run."""
+
+    attempt: int
+    path: str
+    root: str  # the submitter's directory
+    sent: dict[str, str]  # {name: digest as sent}
+
+
+class TaskCopy(NamedTuple):
+    """A copy in which the tasks of a job's program have written files."""
+
+    attempt: int
+    path: str
+    folder: str  # the program's directory, within the job's
 
 
 def lacks(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
@@ -71,26 +89,27 @@ def create(job_id: str, attempt: int, package: bytes, root: str) -> str:
     return cache.get(f"{_prefix(job_id)}{attempt}{copies.AUTOMATIC}", build)
 
 
-def find(job_id: str) -> list[tuple[int, str, str, dict[str, str]]]:
-    """Return (attempt, path, the submitter's directory, {name: digest as sent}) of a job's copies on this host."""
+def find(job_id: str) -> list[JobCopy]:
+    """Return a job's copies on this host."""
     found = []
     for path in _copies(_prefix(job_id)):
         record, attempt = copies.read_record(path), path.removesuffix(copies.AUTOMATIC).rpartition(COPY_MARK)[2]
-        found.append((int(attempt), path, record.root, {name: sent for name, (sent, _) in record.files.items()}))
+        sent = {name: digest for name, (digest, _) in record.files.items()}
+        found.append(JobCopy(int(attempt), path, record.root, sent))
     return found
 
 
-def find_of_tasks(job_id: str) -> list[tuple[int, str, str]]:
-    """Return (attempt, path, directory within the job's) of the copies that the job's programs have not fetched."""
+def find_of_tasks(job_id: str) -> list[TaskCopy]:
+    """Return the copies that the job's programs have not fetched."""
     pattern = rf".*/{_prefix(job_id)}(\d+){copies.AUTOMATIC}(?:/(.*))?"
     return [
-        (int(match[1]), path, match[2] or "")
+        TaskCopy(int(match[1]), path, match[2] or "")
         for path in _copies(copies.WORK)
         if (match := re.fullmatch(pattern, copies.read_record(path).root)) and _has_files(path)
     ]
 
 
-def find_all(job_id: str) -> tuple[list[tuple[int, str, str, dict[str, str]]], list[tuple[int, str, str]]]:
+def find_all(job_id: str) -> tuple[list[JobCopy], list[TaskCopy]]:
     """Return the results of `find` and `find_of_tasks`."""
     return find(job_id), find_of_tasks(job_id)
 
@@ -123,7 +142,7 @@ def _has_files(copy: str) -> bool:
 def remove(job_id: str) -> bool:
     """Delete a job's copies on this host, unless they are in use. Return whether none is left."""
     deadline = time.monotonic() + _EXIT_S
-    for path in [copy[1] for copy in find(job_id)] + [copy[1] for copy in find_of_tasks(job_id)]:
+    for path in [copy.path for copy in find(job_id)] + [copy.path for copy in find_of_tasks(job_id)]:
         while not Cache(os.path.dirname(path)).remove(os.path.basename(path), with_data=True):
             if time.monotonic() > deadline:
                 break

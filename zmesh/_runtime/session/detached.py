@@ -391,7 +391,7 @@ class Detached:
                 status = session.status(2.0, host.hex(), brief=True)
             except MeshError:
                 continue
-            if not status.get("accepts_work", True):
+            if not status["accepts_work"]:
                 continue
             free = status["resources"]["available"]
             if host == host_of(shapes[0]) or all(free.get(name, 0) >= amount for name, amount in needs.items()):

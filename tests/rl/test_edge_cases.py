@@ -1,4 +1,4 @@
-"""Programs whose meaning differed between releases work, or get one warning."""
+"""Unusual options, mappings and environments work, or get one warning."""
 
 import itertools
 import random
