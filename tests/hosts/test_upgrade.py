@@ -11,10 +11,10 @@ import zmesh
 from tests.hosts import recipes
 from tests.hosts.lab import HOME
 from tests.hosts.test_install import environments, make_lab, node_of, reports, states_of_hosts  # noqa: F401
+from tests.releases.history import LAST_RELEASE, LAST_VERSION
 from tests.until import until
 
 pytestmark = pytest.mark.slow
-RELEASE, VERSION = "16dc45a2", "0.5.0"
 INSTALL = "zmesh up --hosts a,b,c --install"
 IN_PROJECT = "export ZMESH_NODE=a:27700; mkdir -p ~/project; cd ~/project"
 WORK = """
@@ -31,7 +31,7 @@ time.sleep(600)
 
 def old_lab(make_lab, extras="lab"):  # noqa: F811
     lab = make_lab(3, extras)
-    lab.check_out(RELEASE)
+    lab.check_out(LAST_RELEASE)
     lab.run(f"python3 -m venv .venv; . .venv/bin/activate; pip install -q '.[{extras}]'; rm -r zmesh cli")
     lab.run(f"{INSTALL} --num-cpus 2 --label rack=1")
     return lab
@@ -56,7 +56,7 @@ def test_jobs_their_files_and_the_key_survive(make_lab):  # noqa: F811
     submit = f"{IN_PROJECT}; echo input >input.txt; zmesh job submit"
     done = lab.run(f"{submit} --name done -- 'cp input.txt out.txt; echo finished'").strip()
     lab.run(f"{IN_PROJECT}; zmesh job wait {done}")
-    script = "zmesh --version | grep -q 0.5.0 && echo waiting && sleep 600; zmesh --version >resumed.txt"
+    script = f"zmesh --version | grep -q {LAST_VERSION} && echo waiting && sleep 600; zmesh --version >resumed.txt"
     long = lab.run(f"{submit} --name long --restarts 1 -- '{script}'").strip()
     until(lambda: "waiting" in lab.run(f"{IN_PROJECT}; zmesh job logs {long}"))
     lab.path("laptop", f"{HOME}/project/work.py").write_text(WORK)
@@ -65,7 +65,7 @@ def test_jobs_their_files_and_the_key_survive(make_lab):  # noqa: F811
     upgrade_laptop(lab)
 
     refusal = lab.run(f"{IN_PROJECT}; zmesh job list", status=1)
-    assert re.search(rf"zmesh {zmesh.__version__} .* zmesh {VERSION}, .* --hosts HOSTS --install", refusal)
+    assert re.search(rf"zmesh {zmesh.__version__} .* zmesh {LAST_VERSION}, .* --hosts HOSTS --install", refusal)
     output = lab.run(INSTALL, status=1)
     assert re.findall(r"^  (.*)", output, re.MULTILINE) == [
         "application shop",
@@ -112,7 +112,7 @@ def test_a_failure_leaves_a_working_lab_and_the_command_can_be_repeated(make_lab
     assert [node_of(lab, host)["node"] for host in "abc"] == before
 
     assert lab.run(f"{INSTALL} --store-memory 1", status=1).count("The old one is running again") == 3
-    assert versions(lab) == {VERSION}
+    assert versions(lab) == {LAST_VERSION}
     assert "members    3" in lab.run("ssh a .local/share/zmesh/a/default/current/bin/zmesh status")
 
     # The connection to b breaks after the nodes have stopped.
@@ -141,7 +141,7 @@ def test_units_of_systemd_change_together_and_another_supervisor_is_named(make_l
     assert "is up" in supervisor.stdout.readline()
     upgrade_laptop(lab)
     assert "the nodes of c run with --foreground. No node was restarted" in lab.run(INSTALL, status=1)
-    assert versions(lab) == {VERSION}
+    assert versions(lab) == {LAST_VERSION}
     lab.run("zmesh down --hosts c")
     supervisor.communicate(timeout=60)
     assert lab.run(INSTALL).count("its node was restarted") == 2

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+LAST_RELEASE, LAST_VERSION = "16dc45a2", "0.5.0"
 
 
 def extract_release(commit, folder):

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 import zmesh
-from tests.releases.history import ROOT, extract_release
+from tests.releases.history import LAST_RELEASE, LAST_VERSION, ROOT, extract_release
 from tests.releases.host import CURRENT, temporary_host
 
 PROGRAM = "import sys, zmesh; zmesh.init(*sys.argv[1:]); print(zmesh.get(zmesh.remote(abs).remote(-1)))"
@@ -28,11 +28,11 @@ def copy_of_checkout(folder, version=zmesh.__version__):
     return folder
 
 
-@pytest.fixture(scope="module", params=["0.5.0", LATER])
+@pytest.fixture(scope="module", params=[LAST_VERSION, LATER])
 def other(request, tmp_path_factory):
     """The directory and the version of the last release, or of one that differs only in its number."""
     folder = tmp_path_factory.mktemp("release")
-    release = copy_of_checkout(folder, LATER) if request.param == LATER else extract_release("16dc45a2", folder)
+    release = copy_of_checkout(folder, LATER) if request.param == LATER else extract_release(LAST_RELEASE, folder)
     return release, request.param
 
 
