@@ -27,6 +27,13 @@ serve.run(serve.deployment(name="Echo", ray_actor_options={"num_cpus": 0})(lambd
 print("ready", flush=True)
 time.sleep(600)
 """
+BREAKING_SSH = """#!/usr/bin/env python3
+import subprocess, sys
+request, host = sys.stdin.buffer.read(), sys.argv[sys.argv.index("--") + 1]
+if host == "b" and b'"step": "start"' in request:
+    sys.exit("Connection to b closed by remote host.")
+sys.exit(subprocess.run(["/usr/bin/ssh", "-F", "/tmp/setup/ssh_config", *sys.argv[1:]], input=request).returncode)
+"""
 
 
 def old_lab(make_lab, extras="lab"):  # noqa: F811
@@ -53,7 +60,7 @@ def jobs(lab):
 def test_jobs_their_files_and_the_key_survive(make_lab):  # noqa: F811
     lab = old_lab(make_lab, "lab,serve")
     key, before = lab.run("zmesh key export"), [node_of(lab, host)["node"] for host in "abc"]
-    submit = f"{IN_PROJECT}; echo input >input.txt; zmesh job submit"
+    submit = f"{IN_PROJECT}; echo input >input.txt; zmesh job submit 2>/dev/null"
     done = lab.run(f"{submit} --name done -- 'cp input.txt out.txt; echo finished'").strip()
     lab.run(f"{IN_PROJECT}; zmesh job wait {done}")
     script = f"zmesh --version | grep -q {LAST_VERSION} && echo waiting && sleep 600; zmesh --version >resumed.txt"
@@ -117,10 +124,9 @@ def test_a_failure_leaves_a_working_lab_and_the_command_can_be_repeated(make_lab
 
     # The connection to b breaks after the nodes have stopped.
     ssh = lab.path("laptop", "/tmp/bin/ssh").read_text()
-    cut = 'case "$*" in *" b "*) [ -e /tmp/stopped ] && exit 255 ;; esac\n'
-    is_stopping = 'input=$(cat); case "$*$input" in *" b "*\'"stop"\'*) touch /tmp/stopped ;; esac\n'
-    lab.command("laptop", "ssh", ssh.replace("exec ", f'{cut}{is_stopping}printf "%s\\n" "$input" | exec '))
-    assert "out of the mesh until you repeat the command" in lab.run(INSTALL, status=1)
+    lab.command("laptop", "ssh", BREAKING_SSH)
+    output = lab.run(INSTALL, status=1)
+    assert "out of the mesh until you repeat the command" in output, output
     assert sorted(reports(lab)) == ["a", "c"]
     lab.command("laptop", "ssh", ssh)
     assert lab.run(INSTALL).count("its node was restarted") == 1
