@@ -139,7 +139,7 @@ def _check_conda(workers: list[tuple[str, dict[str, Any]]]) -> list[Check]:
     distributions, programs = from_conda()
     lines = []
     for host, reply in workers:
-        present = {*reply.get("packages", distributions), *reply.get("conda_packages", programs)}
+        present = {*reply["packages"], *reply["conda_packages"]}
         if missing := [name for name in (*distributions, *programs) if name not in present]:
             lines.append(f"{host} lacks {', '.join(missing)}")
     advice = "install micromamba, mamba or conda there, and run `zmesh up --hosts HOSTS --install`. On another "

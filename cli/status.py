@@ -128,9 +128,7 @@ def describe_pythons(members: list[dict[str, Any]]) -> str:
     addresses: dict[str, list[str]] = {}
     for member in members:
         if member["state"] not in ("dead", "left") and member.get("python"):
-            addresses.setdefault(".".join(member["python"].split(".")[:2]), []).append(
-                member.get("host") or member["address"]
-            )
+            addresses.setdefault(".".join(member["python"].split(".")[:2]), []).append(member["host"])
     groups = [
         f"{minor} at {', '.join(some[:3])}{f' and {len(some) - 3} more' if some[3:] else ''}"
         for minor, some in sorted(addresses.items())

@@ -71,7 +71,7 @@ def test_jobs_their_files_and_the_key_survive(make_lab):  # noqa: F811
     assert "ready\n" in iter(program.stdout.readline, "")
     upgrade_laptop(lab)
 
-    refusal = lab.run(f"{IN_PROJECT}; zmesh job list", status=1)
+    refusal = lab.run(f"{IN_PROJECT}; zmesh job list", status=2)
     assert re.search(rf"zmesh {zmesh.__version__} .* zmesh {LAST_VERSION}, .* --hosts HOSTS --install", refusal)
     output = lab.run(INSTALL, status=1)
     assert re.findall(r"^  (.*)", output, re.MULTILINE) == [

@@ -211,7 +211,7 @@ class Actors:
         reply = self._session.redeem(ticket)
         if not reply:
             return None
-        _, _, holder_id, holder_description, *_ = reply
+        _, _, holder_id, holder_description = reply
         return NameHolder(holder_id, holder_description)
 
     def claim(self, oid: bytes) -> Entry | None:
