@@ -59,7 +59,7 @@ def jobs(lab):
 
 def test_jobs_their_files_and_the_key_survive(make_lab):  # noqa: F811
     lab = old_lab(make_lab, "lab,serve")
-    key, before = lab.run("zmesh key export"), [node_of(lab, host)["node"] for host in "abc"]
+    key, before = lab.run("zmesh key export 2>/dev/null"), [node_of(lab, host)["node"] for host in "abc"]
     submit = f"{IN_PROJECT}; echo input >input.txt; zmesh job submit 2>/dev/null"
     done = lab.run(f"{submit} --name done -- 'cp input.txt out.txt; echo finished'").strip()
     lab.run(f"{IN_PROJECT}; zmesh job wait {done}")
@@ -97,8 +97,8 @@ def test_jobs_their_files_and_the_key_survive(make_lab):  # noqa: F811
     for host in lab.names:
         settings = node_of(lab, host)["settings"]
         assert (settings["num_cpus"], settings["labels"], len(environments(lab, host))) == (2, {"rack": "1"}, 1)
-        assert lab.run(f"ssh {host} .local/share/zmesh/{host}/default/current/bin/zmesh key export") == key
-    assert lab.run("zmesh key export") == key
+        assert lab.run(f"ssh {host} .local/share/zmesh/{host}/default/current/bin/zmesh key export 2>/dev/null") == key
+    assert lab.run("zmesh key export 2>/dev/null") == key
 
     assert lab.run(f"{IN_PROJECT}; zmesh job logs {done}") == "finished\n"
     lab.run(f"{IN_PROJECT}; zmesh job fetch {done}; timeout 120 zmesh job wait {long}; zmesh job fetch {long}")
