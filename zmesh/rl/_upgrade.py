@@ -1,4 +1,4 @@
-"""Brings stored checkpoints and pickles into their current shape.
+"""Brings stored checkpoints into their current shape.
 
 Checkpoint formats:
 
@@ -8,11 +8,10 @@ Checkpoint formats:
 """
 
 from collections.abc import Collection
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh.rl._checkpoint import ABSENT
-
-T = TypeVar("T")
+from zmesh.rl._stored_options import encode
 
 
 def upgrade(stored: dict[str, Any], overridden: Collection[str] = ()) -> dict[str, Any]:
@@ -44,8 +43,6 @@ def upgrade(stored: dict[str, Any], overridden: Collection[str] = ()) -> dict[st
 
 def _upgrade_options(options: dict[str, Any], overridden: Collection[str]) -> dict[str, Any]:
     """Encode the options of format 1, and add the defaults that did not depend on other options then."""
-    from zmesh.rl._stored_options import encode  # that module needs the classes that import this one
-
     defaults: dict[str, Any] = {}
     in_effect = {name for name, value in options.items() if value != ABSENT and name not in overridden}
     if in_effect & {"kl_coeff", "kl_target"}:
@@ -62,18 +59,3 @@ def _upgrade_learner(scalars: dict[str, Any]) -> dict[str, Any]:
         return {"filters_custom_models": False} | scalars
     # The releases that did not store the initial coefficient also standardized the inputs of custom models.
     return scalars | {"initial_kl_coeff": None if scalars["kl_coeff"] else 0.0, "filters_custom_models": True}
-
-
-def with_added_fields(cls: type[T]) -> type[T]:
-    """Make a frozen dataclass with slots use its defaults for the trailing fields that a stored pickle lacks."""
-
-    def set_state(self: Any, state: list[Any]) -> None:
-        cls.__init__(self, *state)
-
-    cls.__setstate__ = set_state  # type: ignore[attr-defined]
-    return cls
-
-
-def upgrade_filter(attributes: dict[str, Any]) -> dict[str, Any]:
-    """Return the attributes of a pickled `Filter`."""
-    return {"_divisors": None} | attributes

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from zmesh.rl._learners.networks import Array, Layers
-from zmesh.rl._upgrade import upgrade_filter
+from zmesh.rl._learners.upgrade import upgrade_filter
 
 
 class Filter:

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from zmesh.rl._learners.networks import Array
-from zmesh.rl._upgrade import with_added_fields
+from zmesh.rl._learners.upgrade import with_added_fields
 
 MAX_EPISODE_STEPS = 10_000  # evaluation and recording truncate episodes here if they have no limit of their own
 
