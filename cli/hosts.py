@@ -39,7 +39,9 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
     if install is not None:
         from zmesh._install import rollout
 
-        errors = rollout.install(names, name, install, _print_progress, _print_warning, lacking.__setitem__, _confirm)
+        errors = rollout.install(
+            names, name, install, join, _print_progress, _print_warning, lacking.__setitem__, _confirm
+        )
     saved, given = _read_saved(name), _given_options("hosts", "name", "join", "install", "yes")
     options = _kept_options(names, saved, given, name) | given
     _, key_file = options.get("key_file", (None, None))

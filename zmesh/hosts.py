@@ -28,6 +28,7 @@ _ENABLE_LINGER = """case "$XDG_RUNTIME_DIR" in /run/user/*)
 loginctl --no-ask-password enable-linger </dev/null >/dev/null 2>&1 ||
 echo "zmesh: systemd stops the node at logout unless an admin runs: loginctl enable-linger $(id -un)" ;; esac
 """
+_FORGET_UPGRADE = 'rm -f "$installed/stopped.json"\n'  # left by an interrupted one; see _install/version_change.py
 _HOST = re.compile(r"[A-Za-z0-9_\[][^\s,]*")
 _FILE_NAME = re.compile(r"(?i)[^:,]*(/[^:,]*|\.(txt|csv|lst|list|conf|cfg))")  # no host has such a name
 
@@ -161,7 +162,7 @@ def _start(
 
     def up(some: list[str], seeds: list[str]) -> None:
         words = ["--host", "auto", *options, "--name", name, *(word for seed in seeds for word in ("--join", seed))]
-        script = f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)} || exit\n{status}'
+        script = f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)} || exit\n{_FORGET_UPGRADE}{status}'
         for reply in _run(some, script, "", START_TIMEOUT_S, name):
             match = re.search(r"address (\S+)\.$", reply.output, re.MULTILINE)
             if reply.error or match is None:

@@ -150,7 +150,8 @@ def test_units_of_systemd_change_together_and_another_supervisor_is_named(make_l
     assert versions(lab) == {LAST_VERSION}
     lab.run("zmesh down --hosts c")
     supervisor.communicate(timeout=60)
-    assert lab.run(INSTALL).count("its node was restarted") == 2
+    lab.run("ssh c .local/share/zmesh/c/default/current/bin/zmesh up --host auto --join a")
+    assert lab.run("zmesh up --hosts c,a,b --install").count("its node was restarted") == 3
     assert versions(lab) == {zmesh.__version__}
     assert states_of_hosts(lab, "a:27700") == ["alive"] * 3
     assert all(lab.run(f"ssh {host} systemctl --user is-active") == "active\n" for host in "ab")

@@ -54,6 +54,8 @@ def test_only_down_works_on_a_node_of_another_version(host, other):
     for done in attempts:
         assert ("pip install ." if version == LATER else UPGRADE_HOSTS) in refusal(done, version)
     assert len(host.status("default", release)["members"]) == 1
+    host.up(CURRENT, "new")
+    assert "with the same cache" in host.zmesh(CURRENT, "leftovers", "--node", "new", "--remove").stderr
 
     down = host.zmesh(CURRENT, "down")
     assert (down.returncode, down.stdout, down.stderr) == (0, "node default is down\n", "")

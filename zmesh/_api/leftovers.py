@@ -10,6 +10,7 @@ from zmesh._runtime.connect import connect
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
 from zmesh._runtime.files import host_tasks
 from zmesh._runtime.host import rundir
+from zmesh._version import __version__
 from zmesh.exceptions import MeshError, NotRunningError
 
 TIMEOUT_S = 60.0
@@ -52,6 +53,11 @@ def running_jobs() -> list[str]:
     """
     jobs = []
     for record in rundir.list_running():
+        if record["version"] != __version__:
+            raise MeshError(
+                f"node {record['name']!r} (pid {record['pid']}) runs zmesh {record['version']} with the same cache, so "
+                "it is not known which files its programs need: stop it first"
+            )
         with contextlib.suppress(NotRunningError), contextlib.ExitStack() as stack:  # it has just stopped
             session = connect.observe(record["name"])
             stack.callback(session.shutdown)

@@ -58,6 +58,7 @@ def install(
     hosts: list[str],
     name: str,
     settings: dict[str, Any],
+    join: Sequence[str],
     progress: Report,
     warn: Report,
     lacks: Report,
@@ -71,6 +72,7 @@ def install(
         hosts: The hosts, as names that ssh accepts.
         name: The name of each node.
         settings: Settings as for `lifecycle.start`, which replace those of a node that is restarted.
+        join: Members whose mesh the nodes join if they restart together.
         progress: Called, from any thread, when a host begins a step.
         warn: Called with what could not be reproduced, and with errors.
         lacks: Called at the end, with the conda packages that a host lacks and what to do.
@@ -113,7 +115,12 @@ def install(
             together.check(nodes, [host for host in hosts if host in errors])
             if lines := together.consequences(nodes, rollout.step):
                 confirm(lines)
-            for host, error in together.restart(nodes, rollout.step, progress).items():
+            try:
+                failures = together.restart(nodes, join, rollout.step, progress)
+            except KeyboardInterrupt:
+                warn("", "nodes may be down now. Repeat the command to complete the upgrade")
+                raise
+            for host, error in failures.items():
                 fail(host, error)
         for host, node in nodes.items():
             if not node.must_change:

@@ -11,7 +11,7 @@ from zmesh.util import state
 
 TIMEOUT_S = 10.0
 ROWS_MAX = 10_000
-SERVE = "serve"  # the namespace of the actors that run applications
+SERVE, SYSTEM = "serve", "_zmesh"  # the namespaces of zmesh's own actors
 
 
 def survey(name: str) -> dict[str, Any]:
@@ -42,12 +42,17 @@ def _programs_and_jobs() -> Iterator[str]:
 
 def _detached(status: dict[str, Any]) -> Iterator[str]:
     for actor in status["detached"]:
-        is_system_actor = actor["namespace"] == SERVE or actor["namespace"].startswith("_")
-        if actor["state"] != "dead" and not is_system_actor:
+        if actor["state"] != "dead" and actor["namespace"] not in (SERVE, SYSTEM):
             yield f"detached actor {actor['name'] or actor['actor_id']} ({actor['class_name']})"
+    for group in status["placement_groups"].values():
+        if group["state"] != "REMOVED":
+            yield f"placement group {group['name'] or group['placement_group_id']}"
     for client in status["offline"]:
         yield f"program {client['program']} on {client['host']}, which is offline"
 
 
 if __name__ == "__main__":
-    print(json.dumps(survey(sys.argv[1])))
+    _, node_name, node_version = sys.argv
+    if node_version != zmesh.__version__:
+        sys.exit(f"zmesh {zmesh.__version__} has already replaced its installation in {sys.prefix}")
+    print(json.dumps(survey(node_name)))

@@ -12,18 +12,18 @@ Step = Callable[[str, Sequence[str], dict[str, Any]], dict[str, dict[str, Any]]]
 
 
 class Node(NamedTuple):
-    """The node of a host. One without an address is not running; it has a version if an upgrade has stopped it."""
+    """The node of a host, if it is running or an upgrade has stopped it."""
 
     version: str = ""
-    node_id: str = ""
     address: str = ""
+    node_id: str = ""  # only while it is running
     is_unit: bool = False
     is_supervised: bool = False  # by something that zmesh cannot tell to restart it
 
     @property
     def must_change(self) -> bool:
         """Whether it has another version, or is waiting for the second half of a change."""
-        return self.version not in ("", __version__) or bool(self.version and not self.address)
+        return self.version not in ("", __version__) or bool(self.version and not self.node_id)
 
 
 def check(nodes: Mapping[str, Node], failed: Sequence[str]) -> None:
@@ -39,6 +39,11 @@ def check(nodes: Mapping[str, Node], failed: Sequence[str]) -> None:
             f"the nodes of {', '.join(supervised)} run with --foreground. {unchanged}. Stop these, and "
             "repeat the command"
         )
+    if private := [host for host, node in nodes.items() if node.address.startswith(("127.", "[::1]"))]:
+        raise MeshError(
+            f"the nodes of {', '.join(private)} have a loopback address, which other hosts cannot reach. {unchanged}. "
+            "Stop these, and repeat the command"
+        )
 
 
 def consequences(nodes: Mapping[str, Node], step: Step) -> list[str]:
@@ -46,7 +51,7 @@ def consequences(nodes: Mapping[str, Node], step: Step) -> list[str]:
     lines: list[str] = []
     listed, surveyed = {node.node_id for node in nodes.values()}, set[str]()
     for host, node in nodes.items():
-        if not (node.must_change and node.address) or node.node_id in surveyed:
+        if not (node.must_change and node.node_id) or node.node_id in surveyed:
             continue
         reply = step("survey", [host], {})[host]
         if "work" not in reply:
@@ -62,20 +67,21 @@ def consequences(nodes: Mapping[str, Node], step: Step) -> list[str]:
     return lines
 
 
-def restart(nodes: Mapping[str, Node], step: Step, progress: Report) -> dict[str, str]:
+def restart(nodes: Mapping[str, Node], join: Sequence[str], step: Step, progress: Report) -> dict[str, str]:
     """Stop the nodes that must change, and start them with this version. Return the error of each host that has one.
 
-    If not a single node of this version runs afterwards, the old ones are started again.
+    They join the members in `join`, and those of `nodes` that have this version already. If none of `nodes` runs this
+    version afterwards, the old ones are started again.
     """
     changing = {host: node for host, node in nodes.items() if node.must_change}
-    running = [host for host, node in changing.items() if node.address]
+    running = [host for host, node in changing.items() if node.node_id]
     for host in running:
         progress(host, f"stopping its node of zmesh {changing[host].version}")
     errors = {host: reply["error"] for host, reply in step("stop", running, {}).items() if "error" in reply}
     stopped = {host: node for host, node in changing.items() if host not in errors}
-    seeds = [node.address for node in nodes.values() if node.address and not node.must_change]
-    failures = _start(stopped, seeds, step, is_old=False)
-    if seeds or len(failures) < len(stopped):
+    current = [node.address for node in nodes.values() if node.node_id and not node.must_change]
+    failures = _start(stopped, [*join, *current], step, is_old=False)
+    if current or len(failures) < len(stopped):
         for host in stopped:
             if host in failures:
                 errors[host] = f"{failures[host]}\nIt is out of the mesh until you repeat the command."
@@ -90,10 +96,11 @@ def restart(nodes: Mapping[str, Node], step: Step, progress: Report) -> dict[str
 
 def _start(nodes: Mapping[str, Node], seeds: list[str], step: Step, *, is_old: bool) -> dict[str, str]:
     """Start nodes in one mesh, and return their errors. Without seeds, the first that starts becomes one."""
-    errors, waiting, seeds = {}, list(nodes), list(seeds)
+    errors, waiting = {}, list(nodes)
+    # A unit takes no seeds from here, and waits until one of its own is up. So all start at once, and join the units.
+    seeds = [*seeds, *(node.address for node in nodes.values() if node.is_unit)]
     while waiting:
-        first = [host for host in waiting if not nodes[host].is_unit][:1]  # units join each other by themselves
-        hosts = first if first and not seeds else waiting
+        hosts = waiting if seeds else waiting[:1]
         for host, reply in step("start", hosts, {"seeds": seeds, "is_old": is_old}).items():
             if "error" in reply:
                 errors[host] = reply["error"]

@@ -37,7 +37,7 @@ def _examine(name: str, changes: dict[str, Any]) -> Reply:
         if not STOPPED.exists():
             return {}
         stopped = json.loads(STOPPED.read_text())
-        return {"version": stopped["version"], "is_unit": stopped["is_unit"]}
+        return {key: stopped[key] for key in ("version", "address", "is_unit")}
     STOPPED.unlink(missing_ok=True)  # someone has started the node since
     is_unit = nodes.is_unit(record)
     found = {"version": record["version"], "node_id": record["node"], "address": _address_of(record)}
@@ -54,7 +54,7 @@ def _survey(name: str, changes: dict[str, Any]) -> Reply:
     if record is None:
         return {"work": [], "members": {}}
     launch = nodes.launch_of(record)
-    command = [launch.python, "-P", "-c", inspect.getsource(running_work), name]
+    command = [launch.python, "-P", "-c", inspect.getsource(running_work), name, record["version"]]
     try:
         with tempfile.TemporaryDirectory() as empty:  # a program's files are sent to other hosts
             done = subprocess.run(
@@ -73,7 +73,7 @@ def _stop(name: str, changes: dict[str, Any]) -> Reply:
     if record is None:
         return {"error": "its node has exited meanwhile"}
     is_unit = nodes.is_unit(record)
-    stopped = {"version": record["version"], "is_unit": is_unit, "link": nodes.linked()}
+    stopped = {"version": record["version"], "address": _address_of(record), "is_unit": is_unit, "link": nodes.linked()}
     draft = STOPPED.with_suffix(".new")
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:  # variables may be secret
         json.dump(stopped | {"launch": nodes.launch_of(record)}, file)
