@@ -75,7 +75,6 @@ RANKS = (
     "zmesh.lifecycle",
     "zmesh.keys",
     "zmesh.hosts",
-    "zmesh._install",
     "zmesh.pools",
     "zmesh.testing",
     "zmesh.watch",
@@ -94,6 +93,7 @@ RANKS = (
     "zmesh.as_ray",
     "zmesh._dashboard",
     "zmesh",
+    "zmesh._install",
     "tests.sim",
     "cli",
 )

@@ -135,8 +135,8 @@ def test_missing_home_directory_error_suggests_env_vars_to_set(tmp_path, monkeyp
 
 
 def test_doctor_warns_about_members_with_another_minor_version_of_python(monkeypatch):
-    common = {"name": "", "state": "alive", "link": "connected", "version": doctor.__version__}
-    members = [common | {"node": node, "address": f"{node}:1", "python": "3.11.2"} for node in "ab"]
+    common = {"name": "", "state": "alive", "link": "connected"}
+    members = [common | {"node": node, "host": node, "address": f"{node}:1", "python": "3.11.2"} for node in "ab"]
     monkeypatch.setattr(lifecycle, "ask_all", lambda *_: [(member, {"members": members}) for member in members])
     monkeypatch.setattr(doctor.pools, "list_pools", lambda node: [])
     members[1]["python"] = "3.11.9"
@@ -144,7 +144,7 @@ def test_doctor_warns_about_members_with_another_minor_version_of_python(monkeyp
     members[1]["python"] = "3.13.0"
     warning = doctor._check_mesh("default")[-1]
     assert warning["status"] == "warning"
-    assert warning["found"].endswith("3.11 at a:1; 3.13 at b:1")
+    assert warning["found"].endswith("3.11 at a; 3.13 at b")
 
 
 def test_directories_that_a_node_cannot_use_are_reported(tmp_path, monkeypatch):

@@ -224,7 +224,7 @@ def user_documentation(root):
         if page.parent.name != "internals" and page.stem not in INTERNAL_PAGES
     ]
     text = "\n".join(path.read_text() for path in [root / "README.md", *pages, *root.glob("docs/examples/*.py")])
-    return "\n".join(line for line in text.splitlines() if "| absent |" not in line)
+    return "\n".join(line for line in text.splitlines() if "| **Absent.**" not in line)
 
 
 def is_submodule(parent, name):

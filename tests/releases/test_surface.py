@@ -22,7 +22,7 @@ from tests.releases.surface_live import live_change, observed_mesh
 RECORD = Path(__file__).with_name("surface.json.gz")
 CHANGELOG = Path(__file__).resolve().parents[2] / "docs/reference/changelog.md"
 # {entry of the record that has gone or changed: words of its upgrade step in the changelog}
-UPGRADE_STEPS = {}
+UPGRADE_STEPS = {"zmesh.tune.execution:": "Import names from the paths that the manual shows"}
 OBSERVATIONS_MAX = 5  # on a busy machine, some counters and reports appear late
 
 

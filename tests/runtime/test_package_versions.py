@@ -14,10 +14,9 @@ from zmesh._runtime.program.package_versions import HOSTS_NAMED_MAX, ImportWatch
 
 def test_a_version_is_reported_for_a_limited_number_of_hosts_but_another_one_still_is():
     warnings = VersionWarnings()
-    texts = [warnings.warning(f"h{host}", [("pytest", "0.1", True)]) for host in range(HOSTS_NAMED_MAX + 1)]
+    texts = [warnings.warning(f"h{host}", [("pytest", "0.1")]) for host in range(HOSTS_NAMED_MAX + 1)]
     assert list(map(bool, texts)) == [True] * HOSTS_NAMED_MAX + [False]
-    assert f"pip install pytest=={pytest.__version__}" in warnings.warning("last", [("pytest", "0.2", True)])
-    assert not warnings.warning("idle", [("pytest", "0.3", False)])
+    assert f"pip install pytest=={pytest.__version__}" in warnings.warning("last", [("pytest", "0.2")])
 
 
 @pytest.mark.parametrize("is_link", [False, True])
@@ -30,7 +29,7 @@ def test_packages_in_the_cache_are_compared_only_if_they_belong_to_the_host(tmp_
     monkeypatch.setattr(sys, "path", [str(cache / "site"), *sys.path])
     reports = []
     ImportWatch(of_program, str(cache), (), reports.append).check()
-    assert reports == ([[("pytest", "0.1", True)]] if is_link else [])
+    assert reports == ([[("pytest", "0.1")]] if is_link else [])
 
 
 def test_a_distribution_that_only_a_subprocess_imports_is_reported(tmp_path, monkeypatch):
@@ -42,7 +41,7 @@ def test_a_distribution_that_only_a_subprocess_imports_is_reported(tmp_path, mon
     watch.check()
     watch.add_command("python /bin/tool run.py\nimport os, first as one\nfrom second.part import name  # unused")
     watch.check()
-    assert sorted(name for name, _, _ in reports) == ["first", "second", "tool"]
+    assert sorted(name for name, _ in reports) == ["first", "second", "tool"]
 
 
 @pytest.mark.expects_warnings("program.different_module")

@@ -3,12 +3,12 @@
 import sqlite3
 from typing import Any
 
-from zmesh.tune._storage import exact_metrics
+from zmesh.tune._storage import exact_metrics, schema
 
 
 def upgrade_tables(connection: sqlite3.Connection) -> None:
     """Add the tables that a `study.db` lacks. Format 1 otherwise differs only in the names in its pickles."""
-    mark_format = "create table if not exists zmesh_format as select 2 as version;"
+    mark_format = f"create table if not exists zmesh_format as select {schema.FORMAT} as version;"
     connection.executescript(f"begin; {exact_metrics.TABLE} {mark_format} commit")
 
 

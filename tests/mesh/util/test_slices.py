@@ -50,7 +50,7 @@ def test_generated_schedules_give_the_serial_outcome(seed):
             continue
         try:
             series, _, items = call.args
-            call.future.set_result(slices.run_slice_by_value(function, False, series, rng.choice([-1, 100]), items))
+            call.future.set_result(slices.run_slice(function, False, series, rng.choice([-1, 100]), items))
         except ValueError as error:
             call.future.set_exception(error)
     assert (max(ran.values()), sliced_map.items_left) == (1, 0)

@@ -26,8 +26,8 @@ def contents(directory):
     return {path.relative_to(directory): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize(("seed", "reads_layers"), [(0, True), (1, True), (2, False)])
-def test_revisions_equal_the_directory_and_old_ones_are_released(seed, reads_layers, tmp_path, monkeypatch):
+@pytest.mark.parametrize("seed", [0, 1])
+def test_revisions_equal_the_directory_and_old_ones_are_released(seed, tmp_path, monkeypatch):
     monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "cache"))
     for module, name, value in ((revisions, "LAYERS_MAX", 4), (revisions, "KEPT_MAX", 6), (cache, "PARTS_MAX", 8)):
         monkeypatch.setattr(module, name, value)
@@ -42,7 +42,7 @@ def test_revisions_equal_the_directory_and_old_ones_are_released(seed, reads_lay
         return ref
 
     sent, worker = (
-        revisions.Revisions(store, lambda: reads_layers, lambda: in_use),
+        revisions.Revisions(store, lambda: in_use),
         Environment(lambda oid: stored[oid].data),
     )
     for step in range(60):
@@ -59,7 +59,7 @@ def test_revisions_equal_the_directory_and_old_ones_are_released(seed, reads_lay
             in_use[revision.digest] = revision
     assert all(oid in stored for revision in in_use.values() for _, oid in packages_in({"program": revision}))
     assert len(stored) < 15
-    assert (sum(sizes) < 150_000) == reads_layers
+    assert sum(sizes) < 150_000
     assert len(list(tmp_path.glob("cache/part-*.lock"))) < 15
 
 
