@@ -1,5 +1,6 @@
 """Applies `.zmeshignore` and `.gitignore` files to a directory tree, by the rules of `man gitignore`."""
 
+import itertools
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -162,6 +163,11 @@ def _rule(line: str, directory: str) -> _Rule:
     for index, token in enumerate(tokens):
         if token.startswith("**") and tokens[index - 1] == tokens[index + 1] == "/":
             parts[index : index + 2] = (".+" if index == len(tokens) - 2 else "(?:.*/)?"), ""
+    # A star that another follows in the same name takes the first match. Backtracking would take exponential time.
+    stars = [index for index, part in enumerate(parts) if part == "[^/]*"]
+    for star, following in itertools.pairwise(stars):
+        if "/" not in "".join(token for token in tokens[star:following] if not token.startswith("[")):
+            parts[star], parts[following - 1] = "(?>[^/]*?", parts[following - 1] + ")"
     return _Rule(includes, line.endswith("/"), re.compile(pattern + "".join(parts[1:-1]), re.DOTALL))
 
 
