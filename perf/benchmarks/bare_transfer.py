@@ -1,7 +1,6 @@
 """The least that moving an array over ZeroMQ costs. `python -m perf.benchmarks.network --setting fast` prints it.
 
 Two processes without zmesh send 500 MB over loopback in chunks of 1 MiB, into new shared memory as a node does.
-This needs the package `cryptography`.
 """
 
 import contextlib

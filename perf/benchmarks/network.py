@@ -26,7 +26,7 @@ from perf.support.table import LEAD, OURS, Round, format_number, lead, markdown,
 from perf.workloads import network_programs, uneven_programs
 from perf.workloads.network_programs import HOSTS, PROGRAMS
 from tests.hosts.namespaces import Hosts, why_not
-from zmesh._runtime.network.sealed import cipher_class
+from zmesh._runtime.network.sealed import is_fast
 
 TITLES = {"zmesh": OURS, "ray": "Ray", "dask": "Dask"}
 TURN_S_MAX = 1500.0
@@ -159,7 +159,7 @@ def main() -> None:
     for number in range(given.rounds):
         systems = rotated(pythons, number)
         rounds.append({one: take_turn(one, pythons[one], rate, given.setting, given.programs) for one in systems})
-        if given.setting == "fast" and cipher_class():
+        if given.setting == "fast" and is_fast():
             bare.append([*map(bare_transfer.transfer_s, bare_transfer.CIPHERS)])
     print_tables(rounds, given.setting)
     if bare:

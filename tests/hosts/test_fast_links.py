@@ -5,7 +5,6 @@ import pytest
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
 
-pytest.importorskip("cryptography", reason="in the extra `lab`")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
 # Each array is freed before the next is made, so that its copy's memory is reused.

@@ -5,8 +5,6 @@ import itertools
 import os
 import random
 import secrets
-import sys
-import types
 from unittest.mock import Mock
 
 import pytest
@@ -21,8 +19,6 @@ from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask
 from zmesh._runtime.network import bulk_frames, sealed, sealed_links
 from zmesh._runtime.network.sealed import Seal, SealedLink, SealedServer, TamperedError
 from zmesh._system import linux
-
-pytest.importorskip("cryptography", reason="in the extra `lab`")
 
 MARK = b"a secret that must never be on the wire"
 
@@ -159,16 +155,14 @@ def test_a_peer_without_a_grant_is_not_admitted(pair, password):
     transfer(pair, os.urandom(2 * CHUNK_BYTES))
 
 
-@pytest.mark.parametrize(
-    "obstacle", ["firewall", "no package", "older node", "few descriptors", "no port", "no socket"]
-)
+@pytest.mark.parametrize("obstacle", ["firewall", "no AES", "older node", "few descriptors", "no port", "no socket"])
 def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, obstacle):
     with Relay("127.0.0.1", 1) as firewall:
         firewall.refuse()
         if obstacle == "firewall":
             redirect(monkeypatch, lambda port: firewall.port)
-        elif obstacle == "no package":
-            monkeypatch.setattr(sealed, "cipher_class", lambda: None)
+        elif obstacle == "no AES":
+            monkeypatch.setattr(sealed, "is_fast", lambda: False)
         elif obstacle == "few descriptors":
             monkeypatch.setattr(sealed, "descriptors", Mock(shortage=lambda: "raise the limit"))
         elif obstacle == "no port":
@@ -183,19 +177,13 @@ def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, o
     assert (pair[0].bulk._bulk_server.sealed.router is None) == (obstacle not in ("firewall", "no socket"))
 
 
-@pytest.mark.parametrize("module", [None, types.SimpleNamespace(AESGCM=object)], ids=["broken", "too old"])
-def test_an_unusable_package_is_ignored(monkeypatch, module):
-    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", module)
-    assert sealed.cipher_class.__wrapped__() is None
-
-
 @pytest.mark.parametrize(("features", "is_used"), [("fp aes pmull", True), ("fp asimd crc32", False), (None, True)])
 def test_a_cpu_that_is_known_to_lack_aes_uses_curve(monkeypatch, tmp_path, features, is_used):
     if features:
         (tmp_path / "cpu").write_text(f"Features\t: {features}\n")
     monkeypatch.setattr(linux, "open", lambda _: open(tmp_path / "cpu"), raising=False)  # noqa: SIM115
     monkeypatch.setattr(sealed._system, "cpu_lacks_aes", linux.cpu_lacks_aes)
-    assert (sealed.cipher_class.__wrapped__() is not None) == is_used
+    assert sealed.is_fast.__wrapped__() == is_used
 
 
 @pytest.mark.parametrize(

@@ -34,20 +34,14 @@ class TamperedError(Exception):
 
 
 @functools.cache
-def cipher_class() -> Any:
-    """Return AESGCM, or None if the package `cryptography` is missing, broken or too old, or the CPU lacks AES."""
-    if _system.cpu_lacks_aes():  # in software, it is slower than CURVE
-        return None
-    with contextlib.suppress(Exception):
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-        return AESGCM if hasattr(AESGCM, "decrypt_into") else None
-    return None
+def is_fast() -> bool:
+    """Return whether the CPU has AES. In software, it is slower than CURVE."""
+    return not _system.cpu_lacks_aes()
 
 
 def is_available() -> bool:
     """Return whether this node can afford another sealed connection."""
-    return cipher_class() is not None and not descriptors.shortage()
+    return is_fast() and not descriptors.shortage()
 
 
 class Seal:
@@ -58,7 +52,9 @@ class Seal:
     """
 
     def __init__(self, key: bytes) -> None:
-        self._cipher = cipher_class()(key)
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        self._cipher = AESGCM(key)
         self._number = self.nbytes = 0
 
     def _next_nonce(self, nbytes: int) -> bytes:
@@ -67,7 +63,7 @@ class Seal:
 
     def seal(self, header: bytes, data: bytes | memoryview) -> bytes:
         """Encrypt the next message. Its header is authenticated, and stays readable."""
-        return self._cipher.encrypt(self._next_nonce(len(data)), data, header)  # type: ignore[no-any-return]
+        return self._cipher.encrypt(self._next_nonce(len(data)), data, header)
 
     def open(self, header: bytes, sealed: bytes | memoryview, buffer: memoryview) -> memoryview:
         """Decrypt the next message into the start of a buffer, and return that part.

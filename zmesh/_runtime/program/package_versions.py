@@ -19,7 +19,7 @@ from zmesh._runtime.host import packages
 
 HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cause no further warnings
 # Every process imports these, and their versions do not affect the results of tasks.
-_OF_ZMESH = ("click", "cloudpickle", "lz4", "msgpack", "pyzmq", "zmesh")
+_OF_ZMESH = ("click", "cloudpickle", "cryptography", "lz4", "msgpack", "pyzmq", "zmesh")
 _ACCELERATOR = r"\+(cpu|cu\d+|cuda[\d.]+|rocm[\d.]+|xpu)\b.*"  # a laptop and a GPU host need different builds
 _PINNED = r"\s*([\w.-]+)\s*(\[.*?\])?\s*(==|~=|<|@)"
 _NAMED = r"(?:\bimport|\bfrom| -m) +(\w+(?:(?: as \w+)?, *\w+)*)"
