@@ -19,7 +19,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 import zmesh
-from zmesh._api import growth
+from zmesh._api import growth, shares
 from zmesh._api.failing_hosts import retry_elsewhere
 from zmesh._base.dataclass import dataclass
 from zmesh._base.log import warn
@@ -96,6 +96,7 @@ class _Batch:
     slot: int
     jobs: deque[Job]  # the jobs that are not yet known to have finished
     finished: int = 0  # the number of outcomes received
+    has_changed_input: bool = False  # whether a job has changed a shared file that it reads
 
 
 @dataclass(slots=True, frozen=True)
@@ -281,13 +282,16 @@ class Runner:
         batch = self._in_flight[generator]
         try:
             while batch.jobs and generator.next_ready():
-                self._handle_report(zmesh.get(next(generator)), batch)
+                report = zmesh.get(next(generator))
+                batch.has_changed_input = shares.has_changed_input(generator)
+                self._handle_report(report, batch)
                 if self._halt.now:
                     return
         except (NodeDiedError, ObjectLostError, TaskUnschedulableError) as error:
             zmesh.nodes()  # raises if this process's own node has died, in which case no job can run
             has_died = not isinstance(error, TaskUnschedulableError)
-            if self._options.rerun_lost and (self._exclude_dead_nodes() or has_died):
+            may_rerun = self._options.rerun_lost and (self._exclude_dead_nodes() or has_died)
+            if may_rerun and not shares.has_changed_input(generator):
                 for job in batch.jobs if has_died else ():
                     self._report_lost(job, error)
                 self._requeue(batch, len(batch.jobs))
@@ -298,6 +302,8 @@ class Runner:
         except WorkerDiedError as error:
             self._handle_report(self._journal.outcomes(batch.slot)[batch.finished :], batch)
             if batch.jobs and not self._halt.now:
+                if shares.has_changed_input(generator):
+                    batch.jobs[0].attempts_left = 1
                 print(f"zmesh: job {batch.jobs[0].number}: {error}", file=sys.stderr)
                 self._handle_report([_unreported_outcome(code=0, signal=KILLED)], batch)
             self._requeue(batch, len(batch.jobs))
@@ -334,8 +340,13 @@ class Runner:
                     _write_files(job, outcome, self._returned)
                     self._finish(job, self._fetched(outcome))
                 except ObjectLostError as error:
-                    self._report_lost(job, f"its output is lost: {error}")
-                    self._pending.appendleft(job)
+                    if batch.has_changed_input:
+                        print(f"zmesh: job {job.number} has changed its input, and its output is lost", file=sys.stderr)
+                        job.attempts_left = 1
+                        self._finish(job, _unreported_outcome(code=1, signal=0))
+                    else:
+                        self._report_lost(job, f"its output is lost: {error}")
+                        self._pending.appendleft(job)
                 if self._halt.now:
                     return
         else:

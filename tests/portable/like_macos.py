@@ -79,7 +79,7 @@ _ABSENT = {
     (_signal,): "pidfd_send_signal SIGRT sigtimedwait sigwaitinfo SIGPWR SIGPOLL",
     (_socket,): "SO_PEERCRED SO_PASSCRED SOCK_CLOEXEC SOCK_NONBLOCK MSG_CMSG_CLOEXEC MSG_MORE TCP_INFO TCP_CORK "
     "TCP_KEEPIDLE TCP_QUICKACK TCP_USER_TIMEOUT TCP_DEFER_ACCEPT SO_DOMAIN SO_PROTOCOL AF_NETLINK",
-    (fcntl,): "F_ADD_SEALS F_GET_SEALS F_SEAL_ F_GETPIPE_SZ F_SETPIPE_SZ",
+    (fcntl,): "F_ADD_SEALS F_GET_SEALS F_SEAL_ F_GETPIPE_SZ F_SETPIPE_SZ F_SETLEASE F_GETLEASE",
     (mmap,): "MADV_REMOVE MADV_HUGEPAGE MADV_NOHUGEPAGE MADV_DONTFORK MADV_DONTDUMP MAP_POPULATE",
     (resource,): "prlimit RUSAGE_THREAD RLIMIT_MSGQUEUE RLIMIT_NICE RLIMIT_RT RLIMIT_SIGPENDING",
 }
@@ -163,6 +163,14 @@ def ioctl(fd, request, *arguments):
 
 
 def control(fd, command, argument=0):
+    if command == fcntl.F_FULLFSYNC:
+        os.fsync(fd)
+        return 0
+    if command == fcntl.F_GETLK and _is_called_by_zmesh():  # with the order of fields of macOS
+        start, length, pid, kind, whence = struct.unpack("qqihh", argument)
+        found = _fcntl(fd, command, struct.pack("hhqqi4x", kind, whence, start, length, pid))
+        kind, whence, start, length, pid = struct.unpack("hhqqi4x", found)
+        return struct.pack("qqihh", start, length, pid, kind, whence)
     if command != 99:  # F_PUNCHHOLE
         return _fcntl(fd, command, argument)
     _, _, start, length = struct.unpack("IIqq", argument)
@@ -201,7 +209,7 @@ class _Socket(_socket.socket):
 
 mmap.mmap, mmap.PAGESIZE, mmap.ALLOCATIONGRANULARITY = _Mapping, PAGE_BYTES, PAGE_BYTES
 os.fstat, os.killpg, resource.setrlimit, fcntl.ioctl, fcntl.fcntl = fstat, killpg, setrlimit, ioctl, control
-_socket.socket, select.PIPE_BUF = _Socket, 512
+_socket.socket, select.PIPE_BUF, fcntl.F_FULLFSYNC = _Socket, 512, 51
 
 # kqueue, made of epoll.
 

@@ -12,6 +12,7 @@ from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._base.tracebacks import (
     call_site,
+    fail_at_exit,
     hide_frames_at_prompt,
     is_called_at_module_level,
     mark_exiting,
@@ -21,7 +22,7 @@ from zmesh._base.tracebacks import (
 )
 from zmesh._options import init as init_settings
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
-from zmesh.exceptions import ConfigError, LocalProtocolError, NotRunningError
+from zmesh.exceptions import ConfigError, LocalProtocolError, MeshError, NotRunningError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
@@ -392,7 +393,8 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
     1. The program's actors get up to 5 s to finish their pending calls, and exit. Those with calls left are killed.
     2. Unfinished tasks are dropped. If the program never waited for some of them, a line on stderr gives their number
        and function, unless an exception or Ctrl-C is ending the program.
-    3. Workers get up to 5 s to run `atexit` handlers and flush open files, and are then killed.
+    3. Workers get up to 5 s to run `atexit` handlers and flush open files, and are then killed. Waiting for
+       shared directories does not count towards this time or that of the actors, for up to five minutes.
     4. Files that tasks wrote in other hosts' copies of the program's directory are fetched; see docs/guides/files.md.
     5. A private node is stopped, and is killed if it has not exited after 5 s.
 
@@ -403,6 +405,9 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
 
     Args:
         wait_for_processes: Ignored; `shutdown` always waits.
+
+    Raises:
+        MeshError: A worker has left a shared file incomplete as it exited. At the program's exit, this sets status 1.
 
     Example:
         >>> zmesh.shutdown()
@@ -451,6 +456,9 @@ def _shutdown_at_exit() -> None:
         shutdown()
     except KeyboardInterrupt:  # Ctrl-C during `shutdown`, which then finished without waiting
         interrupted = True
+    except MeshError as error:
+        print(f"zmesh: {error}", file=sys.stderr)
+        fail_at_exit()
     preserve_sigint_exit(interrupted)
 
 

@@ -25,8 +25,10 @@ from zmesh._api.helper_tasks import keeping_cpu as keeping_cpu
 from zmesh._api.helper_tasks import ref_by_id as ref_by_id
 from zmesh._api.helper_tasks import request_second_run as request_second_run
 from zmesh._api.helper_tasks import unpack_error as unpack_error
+from zmesh._api.shares import has_changed_input as has_changed_input
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate
+from zmesh._api.shares import repeatable_changes as repeatable_changes
 from zmesh._core.object_values import node_of
 from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices

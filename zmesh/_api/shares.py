@@ -1,8 +1,14 @@
 """What libraries and commands ask about shared directories. `zmesh map` imports this, so keep it light."""
 
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any
+
 from zmesh._api.connection import auto_init, is_initialized
 from zmesh._runtime.share.settings import is_below
 from zmesh._runtime.share.worker import shared
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.object_ref import ObjectRef, ObjectRefGenerator
 
 
 def directories() -> list[str]:
@@ -19,3 +25,14 @@ def is_shared(path: str) -> bool:
 def locate(path: str) -> str:
     """Return where this host has a path of the program's machine. It differs only on a host without user namespaces."""
     return shared.locate(path)
+
+
+def repeatable_changes() -> AbstractContextManager[None]:
+    """Return a context whose changes to shared files do not keep the running task from being retried."""
+    return shared.repeatable()
+
+
+def has_changed_input(handle: "ObjectRef[Any] | ObjectRefGenerator") -> bool:
+    """Return whether a task of this process has changed a shared file that it reads, and so must not be repeated."""
+    task = handle._task if hasattr(handle, "_task") else handle._entry
+    return bool(getattr(task, "changed_input", ""))

@@ -9,6 +9,9 @@ import os
 
 Stamp = tuple[str, int, int]  # (path, inode number, ctime in ns)
 
+# On other hosts, the upper bits of a shared file's inode number tell the program's disks apart, so they do not count.
+INODE_BITS = 48
+INODE_MASK = (1 << INODE_BITS) - 1
 _ANY_INODE, _MISSING = 0, -1
 
 
@@ -38,10 +41,10 @@ def read(path: str) -> Stamp:
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # unlike `stat`, this refreshes the attribute cache of NFS
         stack.callback(os.close, fd)
         status = os.fstat(fd)
-        return path, status.st_ino, status.st_ctime_ns
+        return path, status.st_ino & INODE_MASK, status.st_ctime_ns
     with contextlib.suppress(OSError, ValueError):  # it is not readable
         status = os.stat(path)
-        return path, status.st_ino, status.st_ctime_ns
+        return path, status.st_ino & INODE_MASK, status.st_ctime_ns
     return path, _MISSING, 0
 
 

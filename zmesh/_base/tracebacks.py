@@ -83,6 +83,15 @@ def preserve_sigint_exit(interrupted: bool) -> None:
             exec("raise KeyboardInterrupt")
 
 
+def fail_at_exit() -> None:
+    """Make a program that is already exiting end with status 1, once Python has finished and flushed its files."""
+    import ctypes
+
+    libc = ctypes.CDLL(None)
+    for function, argument in (libc._exit, 1), (libc.fflush, 0):  # the last one runs first
+        libc["__cxa_atexit"](function, ctypes.c_void_p(argument), None)
+
+
 def ended_by_error() -> bool:
     """Return whether an exception or Ctrl-C is ending the program, or the block that is calling zmesh."""
     return sys.exc_info()[0] is not None or (hasattr(sys, "last_type") and not hasattr(sys, "ps1"))

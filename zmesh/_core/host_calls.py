@@ -45,6 +45,9 @@ class HostCalls:
         share_ability: What this host can mount, and what limits that; see _runtime/share/ability.py.
         share_frame: Called with (job, node, frame) to pass another node's frame to the agent of shared directories.
         check_share: Called with (job, configuration, callback) to learn why workers could not see a job's directories.
+        drain_writes: Called with (job, PID, callback) before a worker is killed at exit, to let it finish shared files.
+        name_writes: Called with (job, hosts, callback) to learn which shared files of a local job those are writing.
+        waits_for_share: Called with (job, PID). Returns whether that worker waits for the program's machine.
         share_peer_gone, stop_share: Tell the agents that the link to a node, or a job, has ended.
     """
 
@@ -75,6 +78,9 @@ class HostCalls:
     share_ability: tuple[str, ...] = ()
     share_frame: Callable[[PeerID, NodeID, bytes], None] = lambda job, node, frame: None
     check_share: Callable[[PeerID, dict[str, Any], Callable[[str], None]], None] = lambda job, config, then: then("")
+    drain_writes: Callable[[PeerID, int, Callable[[], None]], None] = lambda job, pid, then: then()
+    name_writes: Callable[[PeerID, list[NodeID], Callable[[list[str]], None]], None] = lambda job, hosts, then: then([])
+    waits_for_share: Callable[[PeerID, int], bool] = lambda job, pid: False
     share_peer_gone: Callable[[NodeID], None] = lambda node: None
     stop_share: Callable[[PeerID], None] = lambda job: None
 

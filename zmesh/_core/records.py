@@ -379,6 +379,7 @@ class Task(Entry):
         "args",
         "attempt",
         "cancelled",
+        "changed_input",
         "depth",
         "inputs",
         "outputs",
@@ -404,6 +405,7 @@ class Task(Entry):
         self.attempt = 0
         self.state = QUEUED
         self.cancelled = False
+        self.changed_input = ""  # a shared file that it has read and changed, so that it must not run again
         self.thief: Assignee | None = None  # set while the task is LEASED
         self.queued_in: Any = None  # the ReadyTasks in which the task waits for a worker; see tasks/queues.py
         self.inputs: Inputs | None = None
@@ -521,11 +523,6 @@ class Actor:
         # For an owned actor, the timer that kills it if it does not obey an exit request in time. For a borrowed one,
         # the timer that limits how long calls wait for it.
         self.timer = 0
-
-
-# How long the workers of a finished job are given to exit. TASKS_END_S applies to workers that are running a task, and
-# END_S to all other workers.
-TASKS_END_S, END_S = 0.5, 5.0
 
 
 @dataclass(slots=True)

@@ -175,11 +175,11 @@ class Memo:
             return found[0]
         started_s = monotonic()
         value = self._function(*args, **kwargs)
-        shared.finish_task(started_s)  # a result that this rejects must not be cached
+        shared.finish_task(started_s, is_over=False)  # a result that this rejects must not be cached
         try:
             self._folder.write(file, value)
         except OSError as error:
-            shared.take_errors()
+            shared.dismiss_errors()
             warn(
                 "memo.not_saved",
                 f"cannot cache the results of {self._place} in {self._folder}: {error}",

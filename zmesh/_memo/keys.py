@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from zmesh._base.digest import blake2b
+from zmesh._base.stamps import INODE_MASK
 
 FileStamps = Mapping[str, tuple[int, ...] | None]  # {path: the result of `file_stamp`}
 ALWAYS_CHANGED: FileStamps = {"": None}  # stands for remote files, which only a new digest can check
@@ -39,7 +40,7 @@ def file_stamp(path: str) -> tuple[int, ...]:
         status = os.stat(path)
     except OSError:
         return ()
-    return status.st_ino, status.st_size, status.st_ctime_ns
+    return status.st_ino & INODE_MASK, status.st_size, status.st_ctime_ns
 
 
 def files_of(digest: str) -> FileStamps:

@@ -21,7 +21,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._api import internal
-from zmesh._base import pickling
+from zmesh._base import pickling, stamps
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
@@ -190,7 +190,7 @@ def _file_identity(path: Any) -> tuple[str, int, int] | None:
     except (OSError, TypeError):
         return None
     if internal.is_shared(os.fspath(path)):
-        return "shared", 0, status.st_ino
+        return "shared", 0, status.st_ino & stamps.INODE_MASK
     return _boot_id(), status.st_dev, status.st_ino
 
 

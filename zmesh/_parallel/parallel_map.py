@@ -315,9 +315,10 @@ class _Calls:
         if has_returned:
             self.in_flight = dict(sorted(self.in_flight.items(), key=lambda pair: pair[1][0]))
 
-    def chunk_failed(self, first: int, chunk: Sequence[Any], error: MeshError) -> None:
+    def chunk_failed(self, ref: Any, first: int, chunk: Sequence[Any], error: MeshError) -> None:
         """Handle a chunk without results. Most likely, its worker has died."""
-        if isinstance(error, WorkerDiedError) and len(chunk) > 1 and self._runner._options.max_retries:
+        may_repeat = self._runner._options.max_retries and not internal.has_changed_input(ref)
+        if isinstance(error, WorkerDiedError) and len(chunk) > 1 and may_repeat:
             self._repeat(first, _singles(chunk))  # to find the item
         else:
             self._fail(first, _add_item_note(error, _describe_items(first, chunk)))
@@ -377,7 +378,7 @@ def _results(
             try:
                 seconds, results, failed = api.get(ref)
             except MeshError as error:
-                calls.chunk_failed(first, chunk, error)
+                calls.chunk_failed(ref, first, chunk, error)
                 continue
             chunks.sizer.record(seconds, len(results))
             if hides_latency:  # keep the chunks of two more round trips in flight

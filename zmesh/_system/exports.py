@@ -4,66 +4,95 @@ import contextlib
 import fcntl
 import os
 import struct
-import sys
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from zmesh import _system
 
 SEARCH: int = getattr(os, "O_PATH", os.O_RDONLY)  # opens a directory in order to look up names in it
 
-_is_in_memory: dict[int, bool] = {}  # by device
+# On Linux, these give a file a new ctime at every change, and no program can set it.
+_EXACT_TIMES = ("ext4", "xfs", "f2fs")
+
+_has_exact_times: dict[int, bool] = {}  # by device
 
 
-def conflicting_lock(fd: int, is_exclusive: bool, start: int, length: int) -> tuple[bool, int, int] | None:
-    """Return (is exclusive, start, length) of another process's record lock that prevents this one.
+class RecordLock(NamedTuple):
+    """A lock of another process. A length of 0 includes all future bytes."""
+
+    is_exclusive: bool
+    start: int
+    length: int
+    pid: int
+
+
+def conflicting_lock(fd: int, is_exclusive: bool, start: int, length: int) -> RecordLock | None:
+    """Return another process's record lock that prevents this one.
 
     Source: `struct flock` in sys/fcntl.h of macOS, and in fcntl(2) of Linux.
     """
     kind = fcntl.F_WRLCK if is_exclusive else fcntl.F_RDLCK
-    if sys.platform == "darwin":
-        layout = struct.Struct("qq4xh2x")
-        start, length, kind = layout.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, layout.pack(start, length, kind)))
+    if is_macos():
+        layout = struct.Struct("qqih2x")
+        start, length, pid, kind = layout.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, layout.pack(start, length, 0, kind)))
     else:
-        layout = struct.Struct("h2xqq8x")
-        kind, start, length = layout.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, layout.pack(kind, start, length)))
-    return None if kind == fcntl.F_UNLCK else (kind == fcntl.F_WRLCK, start, length)
+        layout = struct.Struct("h2xqqi4x")
+        kind, start, length, pid = layout.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, layout.pack(kind, start, length, 0)))
+    return None if kind == fcntl.F_UNLCK else RecordLock(kind == fcntl.F_WRLCK, start, length, pid)
 
 
-def track_mappings(fd: int, path: bytes, device: int) -> bool:
-    """Make sure that a later write through a mapping changes a file's times. Return False if that is impossible.
+def is_macos() -> bool:
+    """Return whether this is macOS, or the tests' emulation of it."""
+    return hasattr(fcntl, "F_FULLFSYNC")
 
-    Linux updates them only when a clean page is first written, so the pages of a file that any process has open for
-    writing are cleaned. A lease is refused for exactly those files. The pages of tmpfs are never clean. The caller must
-    ignore SIGIO. macOS updates the times when a mapping is flushed or removed.
+
+def maps_for_writing(pid: int, inode: int, name: bytes) -> bool:
+    """Return whether a process has a shared, writable mapping of a file. On macOS this is unknown, and so False.
+
+    The name stands in for the device, which some file systems report differently here than in `stat`.
     """
-    set_lease = getattr(fcntl, "F_SETLEASE", None)
-    if set_lease is None:
-        return True
-    if device not in _is_in_memory:
-        _is_in_memory[device] = _system.is_in_memory(os.fsdecode(path))
-    if _is_in_memory[device]:
+    suffix = b"/" + name.replace(b"\n", b"\\012")
+    return any(
+        permissions[1::2] == b"ws" and number == inode and path.endswith(suffix)
+        for permissions, number, path in mappings_of(pid)
+    )
+
+
+def mappings_of(pid: int) -> Iterator[tuple[bytes, int, bytes]]:
+    """Yield the permissions, inode and path of each file that a process has mapped. Source: proc_pid_maps(5)."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as lines:
+        for line in lines:
+            _, permissions, _, _, inode, *path = line[:-1].split(maxsplit=5)
+            if path:
+                yield permissions, int(inode), path[0].removesuffix(b" (deleted)")
+
+
+def track_changes(fd: int, path: bytes) -> bool:
+    """Make sure that any later change of a file gives it another ctime. Return False if that is impossible.
+
+    Linux updates the times when a clean page is first written through a mapping, so the file's pages are cleaned. macOS
+    may never update them for such a write.
+    """
+    device = os.fstat(fd).st_dev
+    if device not in _has_exact_times:
+        _has_exact_times[device] = not is_macos() and _system.file_system_type(os.fsdecode(path)) in _EXACT_TIMES
+    if not _has_exact_times[device]:
         return False
+    with contextlib.suppress(OSError):  # this waits for a write in progress, which has set the times already
+        os.lseek(fd, 0, os.SEEK_DATA)
     try:
-        fcntl.fcntl(fd, set_lease, fcntl.F_RDLCK)
-        fcntl.fcntl(fd, set_lease, fcntl.F_UNLCK)
-    except OSError as error:
-        # It may instead belong to another user, or its file system may have no leases.
-        if not isinstance(error, BlockingIOError) and not os.access(path, os.W_OK):
-            return True
-        with contextlib.suppress(OSError):  # this waits for a write in progress, which has set the times already
-            os.lseek(fd, 0, os.SEEK_DATA)
-        try:
-            os.fsync(fd)
-        except OSError:
-            return False
+        os.fsync(fd)
+    except OSError:
+        return False
     return True
 
 
 def write_through(fd: int) -> None:
     """Make a file reach the disk. On macOS, `fsync` leaves it in the disk's own cache."""
     os.fsync(fd)
-    if sys.platform == "darwin":
+    if is_macos():
         with contextlib.suppress(OSError):  # not every file system has it
-            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+            fcntl.fcntl(fd, vars(fcntl)["F_FULLFSYNC"])
 
 
 def chmod_entry(directory: int, name: bytes, mode: int) -> None:

@@ -10,6 +10,8 @@ import os
 import resource
 import socket
 import sys
+import time
+from collections.abc import Mapping
 from typing import Any
 
 from zmesh import _system
@@ -25,6 +27,12 @@ _O_PATH: int = getattr(os, "O_PATH", 0)
 _RLIMIT_LOCKS = 10
 _SIGNALED, _KILL_PENDING = 0x400, 1 << 8  # in the flags and the pending signals of a thread
 _NETWORK_TYPES = ("nfs", "lustre", "gpfs", "cifs", "smb", "ceph", "beegfs", "wekafs", "panfs", "afs", "fuse.gluster")
+_CONTAINER_REMEDY = (
+    f"start its container with `--device {DEVICE} --cap-add SYS_ADMIN --security-opt apparmor=unconfined`"
+)
+_READLINK_CALLS = {"x86_64": (89, 267), "aarch64": (78,), "riscv64": (78,), "ppc64le": (85, 296), "s390x": (85, 298)}
+_ASLEEP_TRIES, _ASLEEP_S = 100, 0.005
+_MODPROBE_S = 30.0
 # {setting: (the value that denies user namespaces, one that allows them)}
 _SETTINGS = {
     "kernel.apparmor_restrict_unprivileged_userns": ("1", "0"),
@@ -65,7 +73,7 @@ def why_no_device() -> str:
     except PermissionError:
         return f"this account may not open {DEVICE}: an administrator can run `sudo chmod 666 {DEVICE}`"
     except OSError:
-        return f"it has no {DEVICE}: run `sudo modprobe fuse`, or start its container with `--device {DEVICE}`"
+        return f"it has no {DEVICE}: run `sudo modprobe fuse`, or {_CONTAINER_REMEDY}"
     return ""
 
 
@@ -82,14 +90,48 @@ def can_use_namespace() -> bool:
     return os.waitpid(pid, 0)[1] == 0
 
 
+def why_no_fusermount(directory: str) -> str:
+    """Return why `fusermount` does not work in a directory, or "", by trying it in a child process."""
+    reader, writer = os.pipe()
+    if (pid := os.fork()) == 0:
+        try:
+            for fd in fusermount(os.path.join(directory, f"@probe-{os.urandom(6).hex()}")):
+                os.close(fd)
+            os.wait()
+        except OSError as error:
+            os.write(writer, str(error).encode(errors="replace"))
+        finally:
+            os._exit(0)
+    os.close(writer)
+    with open(reader, errors="replace") as pipe:
+        problem = pipe.read()
+    os.waitpid(pid, 0)
+    return " ".join(problem.split())
+
+
 def namespace_remedy() -> str:
-    """Return the command with which an administrator allows user namespaces for good."""
-    denying = []
-    for name, (denied, _) in _SETTINGS.items():
+    """Return how to allow user namespaces for good. A setting is named only if it denies them."""
+    for name, (denied, allowed) in _SETTINGS.items():
         with contextlib.suppress(OSError), open(f"/proc/sys/{name.replace('.', '/')}") as file:
-            denying += [name] * (file.read().strip() == denied)
-    name, *_ = *denying, *_SETTINGS
-    return f"sudo sysctl -w {name}={_SETTINGS[name][1]} | sudo tee /etc/sysctl.d/60-zmesh.conf"
+            if file.read().strip() == denied:
+                return (
+                    f"an administrator can run `sudo sysctl -w {name}={allowed} | sudo tee /etc/sysctl.d/60-zmesh.conf`"
+                )
+    return f"run the node outside its sandbox or chroot, or {_CONTAINER_REMEDY}"
+
+
+def load_cuda_module() -> None:
+    """Do what CUDA does at its first use after a boot, through a setuid program that is useless in a user namespace."""
+    if not os.path.exists("/dev/nvidia-uvm"):
+        import shutil
+
+        if program := shutil.which("nvidia-modprobe") or shutil.which("/usr/bin/nvidia-modprobe"):
+            import subprocess
+
+            with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+                subprocess.run(
+                    [program, "-u", "-c=0"], input=b"", capture_output=True, timeout=_MODPROBE_S, check=False
+                )
 
 
 def fusermount_path() -> str:
@@ -162,18 +204,18 @@ def bind(source: str, target: str) -> None:
 
 def rebuild(directory: str, added: list[str], staging: str) -> None:
     """Replace a directory with a read-only one that has the same entries, and these further paths as directories."""
+    if _system.file_system_type(directory) == "autofs":
+        raise OSError(f"{directory} is mounted on demand, by autofs, so nothing can be added to it")
     _call("mount", "tmpfs", staging, "tmpfs", 0, "mode=755")
     _call("mount", None, staging, None, _UNBINDABLE, None)
     for path in added:
         os.makedirs(os.path.join(staging, os.path.relpath(path, directory)), exist_ok=True)
-    for name in {*os.listdir(directory)} - {*os.listdir(staging)}:
-        source, target = os.path.join(directory, name), os.path.join(staging, name)
-        with contextlib.suppress(FileNotFoundError, PermissionError):
-            if os.path.islink(source):
-                os.symlink(os.readlink(source), target)
-            else:
-                os.mkdir(target) if os.path.isdir(source) else os.close(os.open(target, os.O_CREAT))
-                bind(source, target)
+    provided = {*os.listdir(staging)}
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.name not in provided:
+                with contextlib.suppress(OSError):  # it has gone, or is a mount that this account cannot use
+                    _mirror(entry, os.path.join(staging, entry.name))
     _call("mount", None, staging, None, _REMOUNT | _READ_ONLY, None)  # or files there would vanish with the namespace
     _call("mount", None, staging, None, _PRIVATE, None)
     if directory == "/":
@@ -183,6 +225,28 @@ def rebuild(directory: str, added: list[str], staging: str) -> None:
         os.chdir("/")
     else:
         _call("mount", staging, directory, None, _MOVE, None)
+
+
+def _mirror(entry: os.DirEntry[str], target: str) -> None:
+    if entry.is_symlink():
+        os.symlink(os.readlink(entry), target)
+        return
+    if entry.is_dir():
+        os.mkdir(target, 0)  # if binding fails, it must not look like an empty directory
+    else:
+        os.close(os.open(target, os.O_CREAT, 0))
+    bind(entry.path, target)
+
+
+def replace_files(contents: Mapping[str, bytes], staging: str) -> None:
+    """Cover some files with read-only ones that belong to this account."""
+    _call("mount", "tmpfs", staging, "tmpfs", 0, "mode=700")
+    for number, (path, data) in enumerate(contents.items()):
+        with contextlib.suppress(OSError):
+            with open(os.open(copy := f"{staging}/{number}", os.O_WRONLY | os.O_CREAT, 0o444), "wb") as file:
+                file.write(data)
+            bind(copy, path)
+    _call("umount2", staging, _DETACH)
 
 
 def fusermount(path: str) -> tuple[int, int]:
@@ -211,6 +275,33 @@ def mark_of(thread: int) -> int:
         if sys.platform == "linux" and thread:
             return resource.prlimit(thread, _RLIMIT_LOCKS)[0]
     return 0
+
+
+def is_reading_link(thread: int) -> bool | None:
+    """Return whether a thread waits in `readlink`, or None if that is hidden. Source: proc_pid_syscall(5)."""
+    numbers = _READLINK_CALLS.get(os.uname().machine)
+    if numbers is None:
+        return None
+    with contextlib.suppress(OSError, ValueError):
+        for _ in range(_ASLEEP_TRIES):
+            with open(f"/proc/{thread}/syscall") as file:
+                number, *_ = file.read().split()
+            if number != "running":
+                return int(number) in numbers
+            time.sleep(_ASLEEP_S)
+    return None
+
+
+def blocked_marks() -> set[int]:
+    """Return the marks of the threads that wait uninterruptibly, as for a directory or page that another has locked."""
+    import glob
+
+    marks = set()
+    for path in glob.iglob("/proc/[0-9]*/task/*/stat"):
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            if file.read().rpartition(b")")[2].startswith(b" D"):
+                marks.add(mark_of(int(path.split("/")[-2])))
+    return marks
 
 
 def is_dying(thread: int) -> bool:

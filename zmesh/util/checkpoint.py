@@ -69,13 +69,12 @@ class Store:
         if step is None:
             step = existing[-1] + 1 if existing else 0
         step = as_integer("step", step, 0, INT32_MAX)
-        self._folder.write(self._file(name, step), value)
         earlier = [old_step for old_step in existing if old_step < step]
-        for old_step in (
-            *earlier[: max(0, len(earlier) + 1 - self._keep)],
-            *(old_step for old_step in existing if old_step > step),
-        ):
-            self._folder.remove(self._file(name, old_step))
+        later = [old_step for old_step in existing if old_step > step]
+        with internal.repeatable_changes():
+            self._folder.write(self._file(name, step), value)
+            for old_step in (*earlier[: max(0, len(earlier) + 1 - self._keep)], *later):
+                self._folder.remove(self._file(name, old_step))
         return step
 
     def load(self, name: str, default: Any = None) -> Any:

@@ -7,7 +7,8 @@ import pytest
 from cli.status import describe
 from tests.core.roles.node_harness import CPU, DRIVER, NODE, OTHER, Host
 from zmesh._core.effects import DropUnused, FlushOutput, KillProcess, Prepare, ReadOutput, Send, Spawn, Warn
-from zmesh._core.records import END_S, TASKS_END_S, Executing, Limits
+from zmesh._core.exit_limits import END_S, TASKS_END_S
+from zmesh._core.records import Executing, Limits
 from zmesh._core.scheduling.matchmaking import NEXT_ACTOR_S
 from zmesh._core.scheduling.oversubscription import OVERBOOKED_S
 from zmesh._core.scheduling.workers import AHEAD_S, SERVING

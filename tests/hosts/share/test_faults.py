@@ -216,12 +216,13 @@ def test_a_read_only_shared_directory_is_not_called_unshared(lab):
 def test_a_file_that_cannot_be_created_after_others_could_is_an_error(lab):
     lab.as_root(0, "mkdir -p /mnt/few; mount -t tmpfs -o nr_inodes=4 none /mnt/few")
     program = """
+        from zmesh._base.stamps import INODE_MASK
         def create(path):
             try:
                 fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
             except PermissionError:
                 return "refused"
-            inode = os.fstat(fd).st_ino
+            inode = os.fstat(fd).st_ino & INODE_MASK
             os.close(fd)
             return inode
         for path in "out/a", "out/b", "/mnt/few/a", "/mnt/few/b", "/mnt/few/c":

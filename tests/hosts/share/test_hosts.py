@@ -1,5 +1,6 @@
 """Hosts differ in what they can mount, and in what they have themselves."""
 
+import os
 import sys
 import sysconfig
 
@@ -79,7 +80,7 @@ def test_without_namespaces_relative_paths_work():
         (process.directory / "go").touch()
         status, _, errors = outcome(process)
         assert status == 0, errors
-        assert ["sudo sysctl" in line for line in errors].count(True) == 1, errors
+        assert ["outside its sandbox or chroot" in line for line in errors].count(True) == 1, errors
         script = "echo x >in; zmesh map --share . 'cp {} out; hostname' ::: in 2>/dev/null; cat out"
         assert lab.check(0, script, lab.project()).split() == ["host-1", "x"]
 
@@ -116,6 +117,21 @@ def test_a_laptop_with_macos(lab):
             sqlite3.connect("db", timeout=100).executescript(f"create table t{host} (x)")
             return os.listdir(str(host))
         assert everywhere(work) == [["main.py"]] * 3
+        from zmesh._system import exports
+        with open("main.py", "rb") as file:
+            assert exports.is_macos() and not exports.track_changes(file.fileno(), b"main.py")
+        with open("lock", "w+") as file:
+            fcntl.lockf(file, fcntl.LOCK_EX, 5, 10)
+            lock = lambda start: fcntl.lockf(open("lock", "r+"), fcntl.LOCK_EX | fcntl.LOCK_NB, 5, start)
+            assert "BlockingIOError" in error_on(1, lock, 12) and on(1, lock, 15) is None
+        import mmap
+        for size in 9999, 2_000_000:
+            write("mapped", "a" * size)
+            with open("mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+                for letter in "bcd":
+                    memory[:1] = letter.encode()
+                    time.sleep(0.1)
+                    assert on(1, read, "mapped")[0] == letter
     """)
     root = __file__.rpartition("/tests/")[0]
     lab.check(0, "python -m tests.portable.emulation python main.py", directory, ZMESH_SHARE=".", PYTHONPATH=root)
@@ -142,12 +158,77 @@ def test_hidden_files_and_links_that_leave(lab):
         assert ".zmeshignore lists it" in error_on(1, read, ".env")
         assert "Add /etc to ZMESH_SHARE" in error_on(1, read, "outside/passwd")
         assert "Add /etc to ZMESH_SHARE" in error_on(1, glob.glob, "outside/*")
-        cached = zmesh.remote(memo="memo")(lambda: os.path.exists("outside"))
+        cached = zmesh.remote(memo="memo")(lambda: os.path.exists("outside/passwd"))
         assert all("Add /etc" in error_on(0, zmesh.get, cached.remote()) for _ in range(2))
         os.symlink("/mnt/unplugged/data", "dangling")
         assert "Add /mnt/unplugged" in error_on(1, read, "dangling") and not on(1, os.path.exists, "dangling")
         with zmesh.Executor(1) as executor:
-            assert "Add /etc to ZMESH_SHARE" in str(executor.submit(os.path.exists, "outside").exception())
+            assert "Add /etc to ZMESH_SHARE" in str(executor.submit(os.path.exists, "outside/passwd").exception())
             assert executor.submit(os.path.exists, "main.py").result()
     """
     finish(lab.program(program, before="touch .env; echo .env >.zmeshignore; echo '*' >.gitignore; ln -s /etc outside"))
+
+
+def test_a_link_that_leaves_can_be_listed_examined_and_copied(lab):
+    program = """
+        def survey():
+            status = os.stat("data")
+            names = [(sorted(folders), sorted(files)) for _, folders, files in os.walk(".")]
+            return names, os.readlink("data"), status.st_mode, os.path.getsize("file"), os.system("ls -l >/dev/null")
+        assert on(1, survey) == survey()
+        on(1, os.system, "cp -a data copy")
+        assert os.readlink("copy") == os.readlink("data")
+        for access in os.listdir, lambda link: os.path.exists(f"{link}/in"), lambda link: write(f"{link}/new", ""):
+            assert all("leaves the shared" in error_on(1, access, link) for link in ("data", "copy"))
+        assert "leaves the shared" in error_on(1, read, "file")
+    """
+    before = "mkdir -p ~/datasets; echo x >~/datasets/in; ln -s ~/datasets data; ln -s ~/datasets/in file"
+    finish(lab.program(program, before=before))
+
+
+def test_ssh_cuda_and_the_rest_of_a_rebuilt_directory_work_in_the_namespace():
+    setup = f"""
+        mount -t tmpfs -o mode=755 none /etc/ssh; mkdir /etc/ssh/conf.d /mnt/bin /mnt/unbindable
+        echo 'Include conf.d/*.conf' >/etc/ssh/ssh_config; echo 'Include /mnt/policy' >/etc/ssh/conf.d/a.conf
+        echo 'Port 2222' >/mnt/policy; mount -t tmpfs none /mnt/unbindable; mount --make-unbindable /mnt/unbindable
+        printf '#!/bin/sh\\necho "$@" $(cat /proc/self/uid_map) >{HOME}/loaded' >/mnt/bin/nvidia-modprobe
+        chmod -R a+rX /etc/ssh /mnt/policy; chmod 755 /mnt/bin /mnt/bin/nvidia-modprobe
+    """
+    program = """
+        assert "port 2222" in on(1, subprocess.getoutput, "ssh -TG localhost").splitlines()
+        assert on(1, os.listdir, "/mnt/data") == []
+    """
+    with Machines(FULL, start=False) as lab:
+        lab.as_root(0, "mkdir -m755 /mnt/data"), lab.as_root(1, setup)
+        lab.up(1, PATH=f"/mnt/bin:{sys.prefix}/bin:/usr/bin:/bin")
+        finish(lab.program(program, share=".:/mnt/data"))
+        if not os.path.exists("/dev/nvidia-uvm"):  # it was run outside the user namespace
+            assert lab.path(1, f"{HOME}/loaded").read_text() == "-u -c=0 0 0 4294967295\n"
+
+
+def test_doctor_reports_a_mount_that_has_failed():
+    with Machines(NO_NAMESPACES, start=False) as lab:
+        lab.check(1, f"setpriv --no-new-privs zmesh up --host {lab.address(1)} --num-cpus 1")
+        (line,) = [line for line in lab.check(0, "zmesh doctor || true").splitlines() if " sharing " in line]
+        assert "cannot mount" in line
+        assert "sysctl" not in line
+
+
+def test_work_that_waits_for_an_offline_laptop_lends_its_cpus():
+    program = """
+        def work(name):
+            write(f"/tmp/{name}", ""), wait_for("/tmp/offline"), write(name, "")
+        @zmesh.remote(num_cpus=1)
+        class Actor:
+            def work(self):
+                work("actor")
+        actor = Actor.remote()
+        zmesh.get([zmesh.remote(work).remote("task"), actor.work.remote()])
+    """
+    with Machines(FULL) as lab:
+        process = lab.program(program)
+        until(lambda: lab.path(1, "/tmp/task").exists() and lab.path(1, "/tmp/actor").exists())
+        lab.link_down(0), lab.path(1, "/tmp/offline").touch()
+        lab.check(1, "python -c 'import zmesh; zmesh.get(zmesh.remote(num_cpus=2)(lambda: 0).remote())' 2>&1")
+        lab.link_up(0)
+        assert outcome(process)[0] == 0

@@ -851,3 +851,17 @@ def test_a_threaded_actor_reuses_its_threads(mesh: None) -> None:
     assert len(set(threads[::4])) == 1
     assert len({ident for number, ident in enumerate(threads) if number % 4}) <= 3
     assert zmesh.get(actor.greatest.remote()) <= 3
+
+
+def test_a_binary_file_that_an_actor_leaves_open_is_flushed(tmp_path) -> None:
+    @zmesh.remote
+    class Saver:
+        def save(self) -> None:
+            sys.unclosed = open(tmp_path / "state", "wb")  # noqa: SIM115
+            sys.unclosed.write(b"buffered")
+
+    zmesh.shutdown()
+    with zmesh.init("local", num_cpus=1):
+        saver = Saver.remote()
+        zmesh.get(saver.save.remote())
+    assert (tmp_path / "state").read_bytes() == b"buffered"

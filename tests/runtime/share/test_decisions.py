@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from zmesh._runtime.share.export import patches
-from zmesh._runtime.share.export.locks import Lock, LockTable
+from zmesh._runtime.share.locks import Lock, LockTable
 from zmesh._runtime.share.mount import cache, fuse
 from zmesh._runtime.share.mount.callers import Callers
 from zmesh._runtime.share.protocol import EXCLUSIVE_LOCK, UNLOCK
@@ -15,7 +15,7 @@ from zmesh._runtime.share.protocol import EXCLUSIVE_LOCK, UNLOCK
 def test_decisions_use_no_clock_thread_socket_or_file():
     package = Path(cache.__file__).parents[1]
     paths = [path for path in package.glob("mount/*.py") if path.stem not in ("device", "cache")]
-    paths += [package / f"{name}.py" for name in ("export/locks", "export/patches", "export/sender", "window")]
+    paths += [package / f"{name}.py" for name in ("locks", "export/patches", "export/sender", "window")]
     pure = {"collections", "contextlib", "errno", "functools", "itertools", "math", "msgpack", "os", "re", "stat"}
     for path in paths:
         for node in ast.walk(ast.parse(path.read_text())):

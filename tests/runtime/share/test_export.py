@@ -3,7 +3,6 @@
 import itertools
 import os
 import random
-import signal
 import threading
 
 import msgpack
@@ -15,6 +14,7 @@ from zmesh._runtime.share import protocol, settings
 from zmesh._runtime.share.export.holders import HolderFile
 from zmesh._runtime.share.export.server import Server
 from zmesh._runtime.share.export.tree import Tree
+from zmesh._runtime.share.export.versions import Versions
 from zmesh.exceptions import ConfigError
 
 SEEDS = range(int(os.environ.get("ZMESH_SEEDS", "3")))
@@ -32,7 +32,7 @@ class Export:
         (top / "shared/link").symlink_to("../outside")
         (top / "shared/twin").hardlink_to(top / "shared/config/key")
         tree = Tree(settings.describe([top / "shared"]), [str(top / "shared/config/key")])
-        self.server = Server(tree, "laptop", HolderFile(""), lambda node, frame: self.frames.append(frame))
+        self.server = Server(tree, Versions(""), HolderFile(""), lambda node, frame: self.frames.append(frame))
         self.ask(["begin", 0])
 
     def send(self, frame):
@@ -46,7 +46,7 @@ class Export:
         return self.send(protocol.encode(requests))
 
     def read(self, path):
-        replies = self.ask(["open", 1, 9, path, protocol.READ, 0, None], ["read", 2, 9, 0, False], ["close", 0, 9])
+        replies = self.ask(["open", 1, 0, 9, path, protocol.READ, 0, None], ["read", 2, 9, 0, False], ["close", 0, 9])
         return replies[1][2][1] if replies[1][0] == "reply" else replies[0][2]
 
     def protected(self):
@@ -56,12 +56,10 @@ class Export:
 
 @pytest.fixture
 def export(tmp_path):
-    previous = signal.signal(signal.SIGIO, signal.SIG_IGN)
     export = Export(tmp_path)
     before = export.protected()
     yield export
     export.send(b"")
-    signal.signal(signal.SIGIO, previous)
     assert export.protected() == before
 
 
@@ -82,11 +80,13 @@ def test_no_sequence_of_requests_reaches_anything_else(export, seed):
     rng, paths = random.Random(seed), paths_of(export)
     numbers = [0, 1, 1, 2, 3, 11, 43, -1, 2**63 - 1, 2**64 - 1]
     choices = {int: numbers, bytes: paths, bool: [True, False], str: ["now", "x"], type(None): [None]}
+    inodes = [0, *(os.stat(export.top / name).st_ino for name in ("shared", "shared/d", "outside"))]
+    choices[list] = [[], [1, 2, 3], *map(list, itertools.product(paths, [True, False], inodes))]
     for _ in range(1500):
         name = rng.choice([*protocol.TO_EXPORT, *["open", "rename"] * 4])
         request = [name, *(rng.choice(choices[rng.choice(types)]) for types in protocol.TO_EXPORT[name])]
         if name == "change":
-            request[4] = rng.choice([None, 0o6777])  # an ordinary account must still reach the files afterwards
+            request[5] = rng.choice([None, 0o6777])  # an ordinary account must still reach the files afterwards
         export.ask(request)
         export.read(rng.choice(paths))
 
@@ -100,22 +100,22 @@ def test_a_damaged_frame_ends_at_most_its_session(export, seed):
         start = rng.randrange(len(valid))
         export.send(valid[:start] + rng.randbytes(rng.randrange(4)) + valid[start + rng.randrange(4) :])
         export.send(msgpack.packb([rng.choices(odd, k=rng.randrange(4))]))
-        export.ask(["begin", 0], ["open", 1, 1, export.root + b"/file", 3, 0, None])
+        export.ask(["begin", 0], ["open", 1, 0, 1, export.root + b"/file", 3, 0, None])
     assert export.read(export.root + b"/file") == b"public"
 
 
 def test_fsync_follows_the_writes_to_the_disk(export, monkeypatch):
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_ino, os.fstat(fd).st_size)))
-    opening = ["open", 1, 1, export.root + b"/new", protocol.WRITE | protocol.CREATE, 0o600, None]
-    export.ask(opening, ["write", 2, 1, 0, b"data"], ["fsync", 3, 1], ["fsync", 4, export.root])
+    opening = ["open", 1, 0, 1, export.root + b"/new", protocol.WRITE | protocol.CREATE, 0o600, None]
+    export.ask(opening, ["write", 2, 0, 1, 0, b"data"], ["fsync", 3, 1], ["fsync", 4, export.root])
     assert synced == [(status.st_ino, status.st_size) for status in map(os.stat, [export.root + b"/new", export.root])]
 
 
 def test_a_replaced_directory_is_noticed_within_a_frame_and_by_the_next(export):
     old, new = export.root + b"/old", export.root + b"/new"
-    export.ask(["mkdir", 1, old, 0o700], ["mkdir", 2, old + b"/x", 0o700])
-    replies = export.ask(["stat", 1, old + b"/x"], ["rename", 2, old, new], ["stat", 3, old + b"/x"])
+    export.ask(["mkdir", 1, 0, old, 0o700], ["mkdir", 2, 0, old + b"/x", 0o700])
+    replies = export.ask(["stat", 1, old + b"/x"], ["rename", 2, 0, old, new], ["stat", 3, old + b"/x"])
     replies += export.ask(["stat", 4, new + b"/x"])
     os.rename(new, old)
     replies += export.ask(["stat", 5, new + b"/x"])
@@ -184,3 +184,36 @@ def test_the_variable_may_repeat_nest_and_link_directories(tmp_path, monkeypatch
     share = settings.describe(None)
     assert ([*share.roots], share.aliases) == ([f"{tmp_path}/a"], {f"{tmp_path}/link": f"{tmp_path}/a/b"})
     assert settings.describe([]) is None
+
+
+def test_an_exception_fails_one_request(export, monkeypatch):
+    monkeypatch.setattr(Tree, "check_move", lambda *arguments: 1 / 0)
+    failed, served = export.ask(["rename", 1, 0, export.root + b"/d", export.root + b"/e"], ["stat", 2, export.root])
+    assert (failed[2], "ZeroDivisionError" in failed[3], served[0]) == ("EIO", True, "reply")
+
+
+def test_the_changes_that_follow_a_failed_write_are_refused(export):
+    path = export.root + b"/file"
+    replies = export.ask(["write", 1, 7, 99, 0, b"x"], ["remove", 2, 7, path, False], ["mkdir", 3, 8, path + b"2", 0])
+    assert [kind for kind, *_ in replies] == ["error", "error", "reply"]
+    assert export.read(path) == b"public"
+
+
+def test_too_many_directories_are_refused(tmp_path):
+    with pytest.raises(ConfigError, match="name one that contains them"):
+        settings.describe([tmp_path] * (settings.DIRECTORIES_MAX + 1))
+
+
+def test_a_pattern_with_many_stars_is_matched_at_once(export):
+    (export.top / "shared/d/.zmeshignore").write_text("*_" * 12 + "*.tmp\n")
+    for suffix, result in (".tmp", "ENOENT"), (".txt", b""):
+        (path := export.top / f"shared/d/{'a_' * 100}{suffix}").touch()
+        assert export.read(os.fsencode(path)) == result
+
+
+def test_a_shared_flock_keeps_no_other_descriptor_open(export):
+    path = export.root + b"/file"
+    export.ask(["open", 1, 0, 1, path, protocol.READ, 0, None], ["flock", 2, 1, protocol.SHARED_LOCK])
+    before = len(os.listdir("/dev/fd"))
+    assert [export.read(path) for _ in range(5)] == [b"public"] * 5
+    assert len(os.listdir("/dev/fd")) == before

@@ -187,10 +187,13 @@ class ActorCalls:
         if actor.ordered:
             actor.queue.append(call)
 
-    def kill(self, actor: Actor, now: float, *, no_restart: bool, superseded: bool = False) -> None:
+    def kill(
+        self, actor: Actor, now: float, *, no_restart: bool, superseded: bool = False, is_exit: bool = False
+    ) -> None:
         """Kill an actor immediately.
 
-        If `no_restart` is true, the actor is not restarted. See KillActor for the meaning of `superseded`.
+        If `no_restart` is true, the actor is not restarted. See KillActor for the meaning of `superseded`, and Kill
+        for that of `is_exit`.
         """
         creation = actor.creation
         if creation is None:
@@ -201,7 +204,7 @@ class ActorCalls:
                 self._tasks.cancel(creation, now, force=True, recursive=False)
         elif creation.state is LEASED and (actor.peer or not no_restart):
             creation.cancelled = creation.cancelled or no_restart
-            self._kill_worker(creation)
+            self._kill_worker(creation, is_exit=is_exit)
             if no_restart:
                 self._die(actor, _died(actor, KILLED, {}), now)  # stop sending calls without waiting for the exit
         elif no_restart and self._unstarted(creation):
@@ -209,10 +212,11 @@ class ActorCalls:
         elif no_restart:  # the actor is not running yet, but a worker may already have received its creation task
             self._tasks.cancel(creation, now, force=True, recursive=False)
 
-    def _kill_worker(self, creation: Creation) -> None:
+    def _kill_worker(self, creation: Creation, *, is_exit: bool = False) -> None:
         assert creation.thief is not None
         worker = creation.thief.peer
-        self._effects.append(Send(home_of(worker), Kill(worker, creation.seq, creation.attempt, KILL_CANCELLED)))
+        message = Kill(worker, creation.seq, creation.attempt, KILL_CANCELLED, is_exit)
+        self._effects.append(Send(home_of(worker), message))
 
     def kill_requested(self, message: KillActor, now: float) -> None:
         """Handle another process's request to kill an actor that this process owns."""
@@ -330,7 +334,7 @@ class ActorCalls:
 
         def expire(then: float) -> None:
             actor.timer = 0
-            self.kill(actor, then, no_restart=True)
+            self.kill(actor, then, no_restart=True, is_exit=True)
 
         actor.timer = self._timers.set(now + RETIRE_S, expire)
 

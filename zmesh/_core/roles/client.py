@@ -58,6 +58,7 @@ from zmesh._core.waiting.stalls import Stalls
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
 from zmesh._wire.messages import (
     ERROR,
+    INLINE,
     CopyReport,
     Failure,
     Fetched,
@@ -69,6 +70,8 @@ from zmesh._wire.messages import (
     Trim,
     Warned,
     Welcome,
+    WritesLost,
+    WritesNamed,
 )
 from zmesh._wire.messages.actors import Leaking
 from zmesh._wire.messages.nodes import Expelled, HostLeaves
@@ -77,6 +80,8 @@ from zmesh._wire.messages.store import Unmap
 from zmesh._wire.messages.tasks import CancelObject
 from zmesh._wire.messages.waiting import Offline
 from zmesh._wire.runs import short_name
+
+LOST_WRITES_MAX = 10  # that an error names
 
 Input = Callable[[Any, PeerID, Any, float], None]  # (role or component, sender, message, now)
 
@@ -125,6 +130,8 @@ class ClientCore:
         self.direct_links = DirectLinks(me, effects, Links(effects, timers))
         self.direct_links.links.is_paused = lambda node: self.online_s == inf
         self.tickets = Tickets(effects)
+        self.received = 0  # how many messages
+        self.lost_writes: list[str] = []  # why shared files are incomplete, which fails the program when it ends
         self.output = OutputReader(effects, self.tickets, self.writers)
         self.references = References(me, node, effects, timers, self.tickets, self.pulls, self)
         self.hold_reporter, self.borrowed = self.references.hold_reporter, self.references.borrowed
@@ -282,6 +289,7 @@ class ClientCore:
 
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
         """Dispatch a message from the node or a worker. An unexpected type is dropped with a warning."""
+        self.received += 1
         route = self._routes.get(type(message))
         if route is None:
             self.effects.append(
@@ -416,6 +424,10 @@ class ClientCore:
         if message.driver == self.me:
             self.effects.append(Warn(message.name, message.text, message.key))
 
+    def _writes_lost(self, peer: PeerID, message: WritesLost, now: float) -> None:
+        if len(self.lost_writes) < LOST_WRITES_MAX and message.problem not in self.lost_writes:
+            self.lost_writes.append(message.problem)
+
     def _trim(self, peer: PeerID, message: Trim, now: float) -> None:
         del peer, message, now
         self.lineage.free_space()
@@ -516,6 +528,8 @@ class ClientCore:
         CancelObject: ("", _cancel_object),
         CopyReport: ("", _copy_report),
         Warned: ("", _warned),
+        WritesLost: ("", _writes_lost),
+        WritesNamed: ("", lambda self, _, m, now: self.tickets.answered(m.request, INLINE, m.paths)),
         Trim: ("", _trim),
         RecycleSegments: ("", lambda self, _, message, now: self.effects.append(Recycle(list(message.segments)))),
         Unmap: ("", lambda self, _, message, now: self.effects.append(UnmapSegments(list(message.segments)))),

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._core.effects import DropUnused, Effect, KillProcess, ReadOutput, Send, Warn
+from zmesh._core.exit_limits import END_S, TASKS_END_S
 from zmesh._core.host_calls import HostCalls
-from zmesh._core.records import END_S, TASKS_END_S
 from zmesh._core.roles.clients import Clients
 from zmesh._core.roles.waiting_files import WaitingFiles
 from zmesh._core.scheduling.leaks import Leaks
@@ -113,9 +113,23 @@ class JobWorkers:
         if worker is None or box is None or (box.owner, box.seq, box.attempt) != (peer, message.seq, message.attempt):
             return
         # Do not kill a worker that now owns detached actors. Such a worker must outlive its original client.
-        if worker.victim == peer:
+        if worker.victim != peer:
+            return
+        if message.is_exit:
+            self._kill_after_writes(worker, message.reason)
+        else:
             worker.reason = message.reason
             self._effects.append(KillProcess(worker.peer))
+
+    def _kill_after_writes(self, worker: Worker, reason: str) -> None:
+        """Kill a worker that has run out of time to exit. One that is writing shared files gets more."""
+
+        def kill() -> None:
+            if self._matchmaking.workers.get(worker.peer) is worker:
+                worker.reason = reason
+                self._effects.append(KillProcess(worker.peer))
+
+        self._host.drain_writes(worker.job, worker.pid, kill)
 
     # Events from the runtime.
 
@@ -202,7 +216,10 @@ class JobWorkers:
         if job in self._ending:
             late = [worker for worker in self._workers_of(job) if actors or self._runs_task(worker)]
             for worker in late:
-                self._kill_for_end(worker)
+                if actors:
+                    self._kill_after_writes(worker, KILL_JOB_ENDED)
+                else:
+                    self._kill_for_end(worker)
 
     def _kill_for_end(self, worker: Worker) -> None:
         worker.reason = KILL_JOB_ENDED

@@ -203,6 +203,7 @@ class NodeCore:
             self.resources,
             wanted=self._wanted,
             reserved=lambda node: self.groups.participant.held_for(node),
+            waits_for_share=self.host.waits_for_share,
             evict=lambda node, now: self._reset_member(node, "it is offline", now),
         )
         self.stalled_programs = StalledPrograms(self.host, effects, self._timers, self.matchmaking, self.absent)
@@ -331,6 +332,7 @@ class NodeCore:
             **self.remote_work.client_handlers,
             **self.groups.client_handlers,
             **self.job_workers.client_handlers,
+            **self.shares.client_handlers,
             **self.outputs.client_handlers,
             **self.pools.client_handlers,
             **self.reconciliation.client_handlers,

@@ -9,9 +9,19 @@ from zmesh._core.host_names import node_text
 from zmesh._core.roles.clients import Clients
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.remote_nodes import UNDECIDED, RemoteNodes
+from zmesh._core.scheduling.workers import Worker
 from zmesh._wire.constraints import shares_directories
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages import CheckShare, ShareChecked, ShareFrame, Warned
+from zmesh._wire.messages import (
+    CheckShare,
+    InputChanged,
+    NameWrites,
+    ShareChecked,
+    ShareFrame,
+    Warned,
+    WritesLost,
+    WritesNamed,
+)
 
 
 class Shares:
@@ -39,6 +49,11 @@ class Shares:
             ShareFrame: self._frame,
             CheckShare: self._check,
             ShareChecked: self._checked,
+            InputChanged: self._pass_on,
+        }
+        self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+            InputChanged: self._child_changed_input,
+            NameWrites: self._name_writes,
         }
 
     def member_up(self, node: NodeID, can_mount: bool) -> None:
@@ -112,3 +127,44 @@ class Shares:
         if is_member := node in self._remote_nodes.totals:
             self._effects.append(Send(node_peer(node), ShareFrame(job, frame)))
         return is_member
+
+    # What a job's mount reports about its workers.
+
+    def changes_input(self, job: PeerID, pid: int, path: str) -> None:
+        """Keep a worker's task from being retried. Actors are restarted only on request, so they are exempt."""
+        worker = self._worker(job, pid)
+        if worker is not None and not worker.hosts_actor and (box := self._host.executing(worker.slot)) is not None:
+            self._tell_owner(job, InputChanged(box.owner, worker.peer, box.seq, path))
+
+    def explain_death(self, job: PeerID, pid: int, detail: str) -> None:
+        """Record why a worker may be about to die."""
+        if (worker := self._worker(job, pid)) is not None:
+            worker.detail = detail
+
+    def writes_lost(self, job: PeerID, problem: str) -> None:
+        """Make a program fail when it ends."""
+        self._effects.append(Send(job, WritesLost(problem)))
+
+    def _worker(self, job: PeerID, pid: int) -> Worker | None:
+        workers = self._matchmaking.workers.values()
+        return next((worker for worker in workers if (worker.job, worker.pid) == (job, pid)), None)
+
+    def _tell_owner(self, job: PeerID, message: InputChanged) -> None:
+        """The copy for the program's node is ahead of the change on its link, so it survives the death of this host."""
+        self._effects.append(Send(message.owner, message))
+        origin = job[:NODE_ID_BYTES]
+        if origin not in (message.owner[:NODE_ID_BYTES], message.worker[:NODE_ID_BYTES]):
+            self._effects.append(Send(node_peer(origin), message))
+
+    def _child_changed_input(self, peer: PeerID, message: InputChanged, now: float) -> None:
+        if (worker := self._matchmaking.workers.get(peer)) is not None and worker.job:
+            self._tell_owner(worker.job, message)
+
+    def _pass_on(self, node: NodeID, message: InputChanged, now: float) -> None:
+        self._effects.append(Send(message.owner, message))
+
+    def _name_writes(self, peer: PeerID, message: NameWrites, now: float) -> None:
+        def reply(paths: list[str]) -> None:
+            self._effects.append(Send(peer, WritesNamed(message.request, paths)))
+
+        self._host.name_writes(peer, message.hosts, reply)

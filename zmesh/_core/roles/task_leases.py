@@ -36,6 +36,7 @@ from zmesh._wire.messages import (
     Done,
     GiveBack,
     HostFailure,
+    InputChanged,
     Result,
     Steal,
     Unblocked,
@@ -246,6 +247,18 @@ class TaskLeases:
 
     # Worker and node deaths.
 
+    def _input_changed(self, peer: PeerID, message: InputChanged, now: float) -> None:
+        """Keep a task from running again, unless its retries are unlimited. Its parent would submit it again too."""
+        thief = self._victim.thieves.get(message.worker)
+        task = thief.leased.get(message.seq) if thief is not None else None
+        if task is None or type(task) is Creation or task.changed_input or task.spec.max_retries < 0:
+            return
+        task.changed_input = message.path
+        if task.parent is not None:
+            owner, seq = task.parent
+            report = InputChanged(owner, self._references.me, seq, message.path)
+            self._effects.append(Send(self._references.node, report))
+
     def worker_died(self, peer: PeerID, message: WorkerDied, now: float) -> None:
         """Handle a worker's death. First wait DRAIN_S seconds for results that are still in transit.
 
@@ -289,18 +302,20 @@ class TaskLeases:
             charged = None
         elif message.over and charged is not None and charged.spec.max_retries:
             charged = None  # the task finished and only the result is lost, so the rerun does not use up a retry
-        self._requeue(thief, [task for task in thief.leased.values() if task is not charged], now)
-        if charged is not None:
-            self._victim.returned(thief, charged)
+        failed = [task for task in thief.leased.values() if task is charged or task.changed_input]
+        self._requeue(thief, [task for task in thief.leased.values() if task not in failed], now)
+        for task in failed:
+            self._victim.returned(thief, task)
             exit_status = self._describe_status(message.status)
             _, _, how = exit_status
-            has_served = type(charged) is Creation and charged.actor.peer
-            if message.reason in _HOST_CAUSES and not charged.cancelled and (charged.attempt or not has_served):
+            has_served = type(task) is Creation and task.actor.peer
+            may_blame_host = task is charged and message.reason in _HOST_CAUSES and not task.cancelled
+            if may_blame_host and (task.attempt or not has_served):
                 host, reason = message.worker[:NODE_ID_BYTES], _HOST_CAUSES[message.reason] or f"its worker {how}"
-                retries = self._tasks.retries_left(charged)
-                self._host_failures.failed(charged, host, reason, retries, now, blames_host=not has_served)
+                retries = 0 if task.changed_input else self._tasks.retries_left(task)
+                self._host_failures.failed(task, host, reason, retries, now, blames_host=not has_served)
             self._tasks.worker_died(
-                charged,
+                task,
                 message.pid,
                 exit_status,
                 message.reason,
@@ -324,10 +339,11 @@ class TaskLeases:
             # The first task sent to the worker was probably running, and may have killed the host, so only that task
             # uses up a retry.
             started = next(iter(thief.leased.values()), None)
-            self._requeue(thief, [task for task in thief.leased.values() if task is not started], now)
-            if started is not None:
-                self._victim.returned(thief, started)
-                self._tasks.node_died(started, node, why, now)
+            failed = [task for task in thief.leased.values() if task is started or task.changed_input]
+            self._requeue(thief, [task for task in thief.leased.values() if task not in failed], now)
+            for task in failed:
+                self._victim.returned(thief, task)
+                self._tasks.node_died(task, node, why, now)
             self._victim.thief_gone(thief, now)
 
     handles: ClassVar[Handles] = {
@@ -340,6 +356,7 @@ class TaskLeases:
         ),
         Steal: steal,
         GiveBack: give_back,
+        InputChanged: _input_changed,
         Unsteal: unsteal,
         WorkerDied: worker_died,
     }

@@ -31,9 +31,9 @@ class Unresolved:
         if (queue := self._victim.queues.get(task.spec.shape_key)) is not None:
             self._victim.serve(now, queue)
 
-    def kill(self, actor: Actor, now: float, *, no_restart: bool) -> None:
+    def kill(self, actor: Actor, now: float, *, no_restart: bool, is_exit: bool = False) -> None:
         """Kill an actor immediately; see ActorCalls.kill."""
-        self._actors.kill(actor, now, no_restart=no_restart)
+        self._actors.kill(actor, now, no_restart=no_restart, is_exit=is_exit)
         self._victim.serve(now)
 
     def cancel_all(self, now: float) -> None:

@@ -1,7 +1,8 @@
 """Gives what an offline program is not using to the programs that wait for it. Running work is never interrupted.
 
-The resources of idle workers and actors are lent at once, which costs their program nothing. GPUs and placement groups
-cannot be lent. They are taken from a program that has been offline for RECLAIM_AFTER_S, if another one waits for them.
+The resources of idle workers and actors are lent at once, which costs their program nothing, and so are those of work
+that waits for its shared directories. GPUs and placement groups cannot be lent. They are taken from a program that has
+been offline for RECLAIM_AFTER_S, if another one waits for them.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,6 +28,7 @@ class AbsentPrograms:
     Args:
         wanted: Returns the (job, resources) for which programs anywhere are waiting. The job may be unknown, b"".
         reserved: Returns the resources that the placement groups of a node hold here.
+        waits_for_share: See HostCalls.
         evict: Called with (node, now) to release everything that a node's program has here.
 
     Attributes:
@@ -41,6 +43,7 @@ class AbsentPrograms:
         *,
         wanted: Callable[[float], Iterable[tuple[PeerID, Shape]]],
         reserved: Callable[[NodeID], Shape],
+        waits_for_share: Callable[[PeerID, int], bool],
         evict: Callable[[NodeID, float], None],
     ) -> None:
         self.nodes: dict[NodeID, float] = {}
@@ -49,6 +52,7 @@ class AbsentPrograms:
         self._resources = resources
         self._wanted = wanted
         self._reserved = reserved
+        self._waits_for_share = waits_for_share
         self._evict = evict
         self._asked: dict[PeerID, bool] = {}  # the actors whose Idle message is outstanding
         self._idle_s: dict[PeerID, float] = {}  # since when each worker of these programs has been idle
@@ -56,6 +60,10 @@ class AbsentPrograms:
 
     def __contains__(self, peer: bytes) -> bool:
         return peer[:NODE_ID_BYTES] in self.nodes
+
+    def is_paused(self, worker: Worker) -> bool:
+        """Return whether a worker waits for the shared directories of an offline program."""
+        return worker.job in self and self._waits_for_share(worker.job, worker.pid)
 
     def update(self, nodes: dict[NodeID, float], now: float) -> None:
         """Replace `nodes`, and examine their workers. Called about once a second."""
@@ -65,7 +73,8 @@ class AbsentPrograms:
         workers = [worker for worker in self._matchmaking.workers.values() if worker.allocation is not None]
         for worker in workers:
             if worker.hosts_actor and (worker.job not in self or worker.peer in self._asked):
-                self._matchmaking.set_stalled(worker, False, now)  # an actor that is too busy to reply is not idle
+                # An actor that is too busy to reply is not idle.
+                self._matchmaking.set_stalled(worker, self.is_paused(worker), now)
         theirs = [worker for worker in workers if worker.job in self]
         actors = [worker.peer for worker in theirs if worker.hosts_actor]
         self._effects += [Send(peer, AskIdle()) for peer in actors if peer not in self._asked]
@@ -78,10 +87,12 @@ class AbsentPrograms:
     def _replied(self, peer: PeerID, message: Idle, now: float) -> None:
         worker = self._matchmaking.workers.get(peer)
         if self._asked.pop(peer, False) and worker is not None:
-            self._matchmaking.set_stalled(worker, message.is_idle, now)
+            self._matchmaking.set_stalled(worker, message.is_idle or self.is_paused(worker), now)
 
     def _is_idle(self, worker: Worker) -> bool:
-        return worker.is_stalled if worker.hosts_actor else not self._matchmaking.executes(worker)
+        if worker.hosts_actor:
+            return worker.is_stalled and not self.is_paused(worker)
+        return not self._matchmaking.executes(worker)
 
     def _reclaim(self, node: NodeID, workers: list[Worker], now: float) -> None:
         idle = [worker for worker in workers if now - self._idle_s.get(worker.peer, now) >= IDLE_S]

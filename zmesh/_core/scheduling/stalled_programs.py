@@ -5,7 +5,7 @@ count as zero, so its workers on all hosts become surplus and are detached. A wo
 client's reply, so the worker is then marked as *stalled*. Like a blocked worker, a stalled worker lets other tasks use
 its resources. Unlike a blocked worker, it still counts towards the client's request, because a replacement would stall
 too. A worker is also marked as stalled if its own process is suspended, or if it cannot print because nobody reads the
-driver's output, or if it waits for tasks from a client that is offline.
+driver's output, or if it waits for tasks or shared files from a machine that is offline.
 """
 
 from zmesh._base.dataclass import dataclass
@@ -90,7 +90,7 @@ class StalledPrograms:
             if watched.is_suspended and not was_suspended:
                 self._effects.append(Send(worker.job, Notice(f"worker {suspended_text(worker.peer, worker.pid)}")))
         if self._matchmaking.executes(worker):
-            is_stuck = self._host.is_output_blocked(worker.peer)
+            is_stuck = self._host.is_output_blocked(worker.peer) or self._absent.is_paused(worker)
         else:
             is_stuck = worker.state is DETACHING
             if is_stuck and watched.was_stuck and worker.gpus and not worker.is_stalled:

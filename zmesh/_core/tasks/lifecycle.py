@@ -67,6 +67,12 @@ def _times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"
 
 
+def _why_not_retried(task: Task) -> str:
+    if not task.changed_input:
+        return ""
+    return f". It is not run again, because it had changed {task.changed_input}, which it reads: check that file"
+
+
 def death_text(name: str, how: str, attempts: int, pid: int, tail: str, host: str) -> str:
     """Return the text of a WorkerDiedError."""
     where = f" on {host}" if host else ""
@@ -391,6 +397,9 @@ class OwnedTasks:
         self._oom_kills[task.seq] = kills + 1
         return True
 
+    def _may_retry_death(self, task: Task, reason: str) -> bool:
+        return self._may_retry_for_memory(task) if reason == KILL_OOM else self._may_retry(task)
+
     def _may_move(self, task: Task) -> bool:
         """Return whether a task whose host has left may run elsewhere. If so, no retry is used up."""
         if is_abandoned(task) or not task.spec.max_retries:
@@ -431,7 +440,7 @@ class OwnedTasks:
         elif reason == KILL_GROUP_REMOVED:
             text = f"{task.spec.name} was stopped because its placement group was removed"
             self.resolve(task, ERROR, ("TaskPlacementGroupRemovedError", text, {}))
-        elif self._may_retry_for_memory(task) if reason == KILL_OOM else self._may_retry(task):
+        elif not task.changed_input and self._may_retry_death(task, reason):
             self._retry(task, now)
             return
         else:
@@ -453,7 +462,7 @@ class OwnedTasks:
                 "attempts": attempts,
                 "pid": pid,
             }
-            message = death_text(task.spec.name, text, attempts, pid, tail, host)
+            message = death_text(task.spec.name, text + _why_not_retried(task), attempts, pid, tail, host)
             self.resolve(task, ERROR, (name, message, attributes))
         self.announce(task, now)
 
@@ -461,7 +470,7 @@ class OwnedTasks:
         """Retry or fail a task whose node is gone. This uses up a retry unless the node left gracefully."""
         if task.cancelled:
             self._cancelled(task)
-        elif self._may_move(task) if why == IT_LEFT else self._may_retry(task):
+        elif not task.changed_input and (self._may_move(task) if why == IT_LEFT else self._may_retry(task)):
             self._retry(task, now)
             return
         else:
@@ -469,7 +478,7 @@ class OwnedTasks:
             text = f"{node_text(node)} that ran {task.spec.name} is gone ({why}); it was started {_times(attempts)}"
             if why == WAS_OFFLINE:
                 text = f"{task.spec.name} was stopped, because {why} for too long; it was started {_times(attempts)}"
-            self.resolve(task, ERROR, ("NodeDiedError", text, {"attempts": attempts}))
+            self.resolve(task, ERROR, ("NodeDiedError", text + _why_not_retried(task), {"attempts": attempts}))
         self.announce(task, now)
 
     def interrupted(

@@ -148,6 +148,8 @@ class Lineage:
             recipe.why = f"the stream {name} was closed before its end, so it cannot be replayed"
         elif not task.spec.max_retries:
             recipe.why = f"{name} has max_retries=0"
+        elif task.changed_input:
+            recipe.why = f"{name} has changed {task.changed_input}, which it reads"
         else:
             self._keep(recipe, task)
             if recipe.total_bytes > LINEAGE_BYTES_MAX:

@@ -187,6 +187,10 @@ class DriverSession(Session):
         finally:
             self._files.close()
             self._disconnect()
+        if self.core.lost_writes:
+            raise MeshError(
+                f"shared files were left incomplete when workers exited: {'; '.join(self.core.lost_writes)}"
+            )
 
     def _disconnect(self) -> None:
         node_survives = self._kind == "driver" and self._node is None

@@ -10,20 +10,23 @@ from typing import TypeVar
 from zmesh._base.log import warn
 from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
 from zmesh._core.effects import Send
-from zmesh._core.records import END_S, Creation, Entry, Task
+from zmesh._core.exit_limits import END_S, WRITES_END_S
+from zmesh._core.host_names import node_text
+from zmesh._core.records import Creation, Entry, Task
 from zmesh._core.shapes import host_of
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
 from zmesh._runtime.files.driver import DriverFiles
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session
-from zmesh._wire.ids import NodeID, node_peer
-from zmesh._wire.messages import PENDING, EndJob
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh._wire.messages import INLINE, PENDING, EndJob, NameWrites
 from zmesh.exceptions import MeshError
 
 ACTORS_END_S = 5.0  # actors get this long to finish their calls, and the same time again to exit
 # How long actor calls may keep running after Ctrl-C. They are then interrupted and get ACTORS_END_S to clean up.
 CTRL_C_TIMEOUT_S = 0.5
 REPLY_TIMEOUT_S = 1.0  # how long to wait for the node to confirm that all workers have exited
+WRITES_CHECK_S = 1.0  # how often to ask which shared files the remaining hosts are writing
 
 T = TypeVar("T", bound=Entry)
 
@@ -66,7 +69,7 @@ def _end_actors(session: Session) -> None:
 
     def kill(creations: Iterable[Creation]) -> None:
         for creation in creations:
-            core.unresolved.kill(creation.actor, monotonic(), no_restart=True)
+            core.unresolved.kill(creation.actor, monotonic(), no_restart=True, is_exit=True)
 
     def retire() -> list[Creation]:
         living = core.unresolved.retire_actors(monotonic(), interrupt=is_interrupted)
@@ -121,14 +124,45 @@ def _warn_dropped(dropped: list[Task], what: str) -> None:
 
 def _end_workers(session: Session, other_nodes: Collection[NodeID]) -> None:
     core = session.core
-    if session.environments.share is not None:  # any worker may still write to the shared directories as it exits
+    is_sharing = session.environments.share is not None
+    if is_sharing:  # any worker may still write to the shared directories as it exits
         other_nodes = {*map(host_of, core.victim.totals)} - {b""}
+    tickets: dict[PeerID, Entry] = {}
 
     def send_requests() -> list[Entry]:
         members = map(host_of, core.victim.totals) if other_nodes else ()
         nodes = {core.node, *(node_peer(node) for node in members if node in other_nodes)}
-        tickets = {node: core.tickets.ask() for node in nodes}
+        tickets.update({node: core.tickets.ask() for node in nodes})
         core.effects.extend(Send(node, EndJob(ticket.seq)) for node, ticket in tickets.items())
         return list(tickets.values())
 
-    _wait_until(session, monotonic() + END_S + REPLY_TIMEOUT_S, send_requests)
+    deadline = monotonic() + END_S + REPLY_TIMEOUT_S
+    if not is_sharing:
+        _wait_until(session, deadline, send_requests)
+    elif _wait_until(session, monotonic() + WRITES_CHECK_S, send_requests):
+        _await_writers(session, tickets, deadline)
+
+
+def _await_writers(session: Session, tickets: dict[PeerID, Entry], deadline: float) -> None:
+    """Wait for the hosts that have not confirmed EndJob. One that writes shared files gets more time, and must."""
+    writing: dict[PeerID, list[str]] = {}  # what each was last seen to write
+    limit = deadline + WRITES_END_S
+    while monotonic() < min(deadline, limit) and not session.lost:
+        for node in [node for node, ticket in tickets.items() if ticket.status == PENDING]:
+            if paths := _name_writes(session, node):
+                writing[node], deadline = paths, monotonic() + 2 * END_S + REPLY_TIMEOUT_S
+        if not _wait_until(session, monotonic() + WRITES_CHECK_S, lambda: list(tickets.values())):
+            break
+    for node, paths in writing.items():
+        if tickets[node].status != INLINE:
+            host = node_text(node[:NODE_ID_BYTES])
+            session.core.lost_writes += [f"{path} was still being written by {host}" for path in paths]
+
+
+def _name_writes(session: Session, node: PeerID) -> list[str]:
+    core = session.core
+    with session.reactor.turn():
+        ticket = core.tickets.ask()
+        core.effects.append(Send(core.node, NameWrites(ticket.seq, [node[:NODE_ID_BYTES]])))
+    _wait_until(session, monotonic() + END_S, lambda: [ticket])
+    return list(ticket.value) if ticket.status == INLINE else []

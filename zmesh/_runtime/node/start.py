@@ -139,7 +139,7 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
         if not settings["driver"]:
             from zmesh._runtime.share import ability
 
-            share_ability = ability.probe()
+            share_ability = ability.probe(os.path.dirname(run_dir.path))
         node = Node(node_id, settings | {"share_ability": share_ability}, run_dir, forks, boxes, settings["driver"])
         run_dir.write_record(node.record | {"settings": settings})
         run_dir.write_leave_report({})

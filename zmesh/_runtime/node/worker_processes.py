@@ -83,7 +83,7 @@ class WorkerProcesses:
             run_directory=run_dir.path,
             cache_root=cache_root(),
             config_of=core.job_config,
-            send=core.shares.send,
+            shares=core.shares,
             kill_workers=self._kill_mount_users,
         )
         self._mount_users: dict[PeerID, PeerID] = {}  # the job of each worker that uses a mount
@@ -182,7 +182,7 @@ class WorkerProcesses:
 
     def _on_exit(self, report: Ended) -> None:
         tail = self._outputs.close(report.peer)
-        self._mount_users.pop(report.peer, None)
+        self.agents.catch_up(self._mount_users.pop(report.peer, b""))
         self._run_dir.remove_socket(report.peer)
         if not report.pid and not self._core.memory_monitor.shortage:
             tail = _PROCESS_LIMIT if report.status >> 8 == errno.EAGAIN else os.strerror(report.status >> 8)

@@ -34,6 +34,7 @@ def program_context() -> dict[str, Any]:
     cwd, paths = current_directory(), import_path()
     return {
         "cwd": _encode_path(cwd),
+        "cwd_inode": _inode_of(cwd),  # workers must leave a directory that another has replaced
         "sys_path": [*map(_encode_path, paths)],
         "owners": {_encode_path(path): _owner_of(path) for path in (cwd, *paths)},
         "editable": {_encode_path(path): _inode_of(path) for path in _editable_paths(paths)},

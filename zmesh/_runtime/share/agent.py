@@ -13,7 +13,7 @@ from typing import Protocol
 
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.share.channel import CONTROL, Channel
-from zmesh._runtime.share.settings import Order, Share, cache_directory
+from zmesh._runtime.share.settings import Order, Share
 
 Readers = dict[int, Callable[[], None]]
 
@@ -30,7 +30,6 @@ class Role(Protocol):
 
 def main() -> None:
     """Serve until the node closes standard input, which is the channel."""
-    signal.signal(signal.SIGIO, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit())
     descriptors.raise_limit()
     try:
@@ -55,7 +54,8 @@ def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStac
             if role is not None:
                 role.receive(node, frame, monotonic())
             elif node == CONTROL:
-                role = _role(Order(*json.loads(frame)), channel, keeper, readers, cleanup)
+                _, _, *order = json.loads(frame)
+                role = _role(Order(*order), channel, keeper, readers, cleanup)
         for fd in readable:
             if fd in readers:
                 readers[fd]()
@@ -68,14 +68,8 @@ def _role(
         from zmesh._runtime.share.mounter import Mounter
 
         return Mounter(bytes.fromhex(order.origin), order.cache_root, channel, keeper, readers, cleanup)
-    from zmesh._runtime.share.export.holders import HolderFile
-    from zmesh._runtime.share.export.server import Server
-    from zmesh._runtime.share.export.tree import Tree
+    from zmesh._runtime.share.exporter import Exporter
 
     if order.share is None:
         sys.exit()
-    share = Share(*order.share)
-    os.umask(0)  # the other host's kernel has applied the task's
-    return Server(
-        Tree(share, order.secrets), share.machine, HolderFile(cache_directory(order.cache_root)), channel.send
-    )
+    return Exporter(Share(*order.share), order, channel)

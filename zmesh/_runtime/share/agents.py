@@ -1,31 +1,35 @@
 """A node's agents: one process for each job that shares directories, which exports them or mounts them."""
 
 import contextlib
-import json
+import functools
 import os
 import socket
 import sys
 from collections.abc import Callable
+from math import inf
 from time import monotonic
 from typing import Any
 
 import zmesh.exceptions
 from zmesh import _system
+from zmesh._core.roles.shares import Shares
 from zmesh._core.timers import Timers
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.share import settings
 from zmesh._runtime.share.channel import CONTROL, Channel
+from zmesh._runtime.share.control import Control
 from zmesh._runtime.share.settings import Order, View
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
 FLUSH_RETRY_S = 0.002
 REAP_RETRY_S = 0.1
+BLOCKED_CHECK_S = 2.0  # how often all threads are examined, while workers wait for a machine that is offline
 _ENDED = View(problem="the process that mounts them has ended; see the node's log")
 _BOOT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.share.agent import main; main()"
 
 
 class _Agent:
-    def __init__(self) -> None:
+    def __init__(self, write: Callable[["_Agent", NodeID, bytes], None]) -> None:
         import subprocess
 
         # The agent sends the descriptors of its mount over `keeper`, which is never read. So the mount outlives the
@@ -38,6 +42,8 @@ class _Agent:
                 command, stdin=its_link.fileno(), pass_fds=[its_keeper.fileno()], cwd="/", start_new_session=True
             )
         self.channel = Channel(link)
+        self.control = Control(lambda node, frame: write(self, node, frame))
+        self.waiting_pids: list[int] = []  # the workers that wait for the export
         self.peers: set[NodeID] = set()  # the nodes with which it has exchanged frames
         self.view: View | None = None
         self.waiting: list[Callable[[View], None]] = []
@@ -50,7 +56,6 @@ class Agents:
     Args:
         run_directory, cache_root: Those of the node.
         config_of: Returns the configuration of a job.
-        send: Sends a job's frame to another node, and returns whether that is a member.
         kill_workers: Kills the workers that use a job's mount, at once.
     """
 
@@ -63,7 +68,7 @@ class Agents:
         run_directory: str,
         cache_root: str,
         config_of: Callable[[PeerID], dict[str, Any]],
-        send: Callable[[PeerID, NodeID, bytes], bool],
+        shares: Shares,
         kill_workers: Callable[[PeerID], None],
     ) -> None:
         self._node = node
@@ -73,9 +78,12 @@ class Agents:
         self.secrets = [run_directory]  # the paths that are never exported
         self._cache_root = cache_root
         self._config_of = config_of
-        self._send = send
+        self._shares = shares
+        self._send = shares.send
         self._kill_workers = kill_workers
         self._agents: dict[PeerID, _Agent] = {}
+        self._blocked: set[int] = set()  # the workers that were waiting in the kernel at this time:
+        self._blocked_s = -inf
 
     def mount(self, job: PeerID, config: dict[str, Any], then: Callable[[View], None]) -> None:
         """Call `then` as soon as workers can see a job's directories, or cannot."""
@@ -104,7 +112,7 @@ class Agents:
             then(agent.view)
             return
         if not agent.waiting:
-            self._write(agent, CONTROL, self._order(job, config))
+            agent.control.notify("order", *self._order(job, config))
             agent.peers.add(job[:NODE_ID_BYTES])
             self._send(job, job[:NODE_ID_BYTES], b"\x90")  # no messages: the export starts meanwhile
         agent.waiting.append(then)
@@ -120,6 +128,36 @@ class Agents:
             return
         agent.peers.add(node)
         self._write(agent, node, frame)
+
+    def drain(self, job: PeerID, pid: int, then: Callable[[], None]) -> None:
+        """Call `then` when a worker that is to be killed at exit has had its time to finish writing."""
+        agent = self._agents.get(job)
+        if agent is None or agent.view is None or not agent.view.status_file:
+            then()
+        else:
+            agent.control.ask("drain", pid, then=lambda _: then())
+
+    def name_writes(self, job: PeerID, hosts: list[NodeID], then: Callable[[list[str]], None]) -> None:
+        """Call `then` with the files that some hosts are writing for a job of this node."""
+        if job in self._agents and job[:NODE_ID_BYTES] == self._node:
+            self._agents[job].control.ask("writes", *map(bytes.hex, hosts), then=lambda paths: then(paths or []))
+        else:
+            then([])
+
+    def is_waiting(self, job: PeerID, pid: int) -> bool:
+        """Return whether a worker has been waiting for the export for a while, or in the kernel for one that has."""
+        if job not in self._agents or not self._agents[job].waiting_pids:
+            return False
+        if monotonic() > self._blocked_s + BLOCKED_CHECK_S:
+            from zmesh._system import mounts
+
+            self._blocked, self._blocked_s = mounts.blocked_marks(), monotonic()
+        return pid in self._agents[job].waiting_pids or pid in self._blocked
+
+    def catch_up(self, job: PeerID) -> None:
+        """Handle what a job's agent has sent so far. A worker's exit must not overtake the reports about it."""
+        if job in self._agents:
+            self._read(job, self._agents[job])
 
     def peer_gone(self, node: NodeID) -> None:
         """Handle the end of the link to a node."""
@@ -140,19 +178,20 @@ class Agents:
         for node in agent.peers:
             self._send(job, node, b"")
         self._timers.set(0.0, lambda now: self._publish(agent, _ENDED))  # the core may be the caller
+        self._timers.set(0.0, lambda now: agent.control.close())
 
     def _agent(self, job: PeerID) -> _Agent:
         if job not in self._agents:
-            agent = self._agents[job] = _Agent()
+            agent = self._agents[job] = _Agent(self._write)
             self._poller.add(agent.channel.link.fileno(), lambda fd: self._read(job, agent))
             is_export = job[:NODE_ID_BYTES] == self._node
-            self._write(agent, CONTROL, self._order(job, self._config_of(job) if is_export else {}))
+            agent.control.notify("order", *self._order(job, self._config_of(job) if is_export else {}))
         return self._agents[job]
 
-    def _order(self, job: PeerID, config: dict[str, Any]) -> bytes:
+    def _order(self, job: PeerID, config: dict[str, Any]) -> Order:
         paths = {os.fsdecode(path): owner for path, owner in config.get("owners", {}).items()}
         origin = job[:NODE_ID_BYTES]
-        order = Order(
+        return Order(
             origin.hex() * (origin != self._node),
             settings.of_job(config, job),
             paths,
@@ -160,7 +199,6 @@ class Agents:
             self._cache_root,
             self.secrets,
         )
-        return json.dumps(order).encode()
 
     def _write(self, agent: _Agent, node: NodeID, frame: bytes) -> None:
         agent.channel.send(node, frame)
@@ -176,11 +214,13 @@ class Agents:
             agent.flush_timer = self._timers.set(monotonic() + FLUSH_RETRY_S, flush)
 
     def _read(self, job: PeerID, agent: _Agent) -> None:
+        if agent.channel.is_closed:
+            return
         for node, frame in agent.channel.receive():
             if self._agents.get(job) is not agent:
                 continue
             if node == CONTROL:
-                self._publish(agent, View(*json.loads(frame)))
+                agent.control.receive(frame, functools.partial(self._handle, job, agent))
             elif self._send(job, node, frame):
                 agent.peers.add(node)
             elif frame:
@@ -191,6 +231,19 @@ class Agents:
             self._poller.remove(agent.channel.link.fileno())
             agent.channel.link.close()
             self._reap(agent)
+
+    def _handle(self, job: PeerID, agent: _Agent, name: str, number: int, arguments: list[Any]) -> None:
+        if name == "view":
+            self._publish(agent, View(*arguments))
+        elif name == "waiting":
+            (agent.waiting_pids,) = arguments
+        elif name == "changes_input":
+            self._shares.changes_input(job, *arguments)
+        elif name == "writes_lost":
+            self._shares.writes_lost(job, *arguments)
+        elif name == "explain_death":
+            self._shares.explain_death(job, *arguments)
+        agent.control.reply(number)
 
     def _reap(self, agent: _Agent) -> None:
         if agent.process.poll() is None:

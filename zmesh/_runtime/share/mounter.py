@@ -1,29 +1,55 @@
 """The agent on another host than the program's: mounts what the host lacks, and connects that to the export."""
 
 import contextlib
-import json
 import os
 import socket
 import sys
 from collections.abc import Callable, Sequence
 from time import monotonic
+from typing import Any
 
 from zmesh import _system
 from zmesh._base import stamps
 from zmesh._runtime.share import namespace, protocol
 from zmesh._runtime.share.channel import CONTROL, Channel
+from zmesh._runtime.share.control import Control
 from zmesh._runtime.share.mount.blocks import Blocks
 from zmesh._runtime.share.mount.cache import BlockCache
 from zmesh._runtime.share.mount.calls import Calls, Future, start
 from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.filesystem import FileSystem
+from zmesh._runtime.share.mount.inputs import Inputs
+from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
 from zmesh._runtime.share.mount.nodes import STATUS_FILE, Nodes
+from zmesh._runtime.share.mount.order import Ordering
+from zmesh._runtime.share.mount.workers import Workers
 from zmesh._runtime.share.settings import Order, Share, View
 from zmesh._system import mounts
 
 _MOUNT_POINT = "@share"  # beside the run directories, whose names cannot contain "@"
+
+
+class _Node:
+    """See `host.Supervisor`."""
+
+    def __init__(self, control: Control) -> None:
+        self._control = control
+
+    def changes_input(self, pid: int, path: str) -> Future:
+        self._control.ask("changes_input", pid, path, then=(done := Future()).resolve)
+        return done
+
+    def writes_lost(self, problem: str) -> None:
+        self._control.notify("writes_lost", problem)
+
+    def explain_death(self, pid: int, detail: str) -> Future:
+        self._control.ask("explain_death", pid, detail, then=(done := Future()).resolve)
+        return done
+
+    def set_waiting(self, pids: set[int]) -> None:
+        self._control.notify("waiting", sorted(pids))
 
 
 class Mounter:
@@ -45,7 +71,8 @@ class Mounter:
         cleanup: contextlib.ExitStack,
     ) -> None:
         self._origin = origin
-        self._channel = channel
+        self._control = Control(channel.send)
+        self._workers: Workers | None = None
         self._keeper = keeper
         self._readers = readers
         self._cleanup = cleanup
@@ -62,10 +89,10 @@ class Mounter:
         return timeout_s
 
     def receive(self, node: bytes, frame: bytes, now: float) -> None:
-        """Handle the node's order to mount, or a frame from the export or another host."""
+        """Handle a frame from this host's node, the export or another host."""
         self._calls.now = now
         if node == CONTROL:
-            start(self._report(Order(*json.loads(frame))))
+            self._control.receive(frame, self._obey)
         elif not frame and node == self._origin:  # its open files and locks are lost, so the workers must end too
             sys.exit()
         elif not frame:
@@ -82,15 +109,22 @@ class Mounter:
                 elif node == self._origin:
                     of_export[name](*fields)
 
+    def _obey(self, name: str, number: int, arguments: list[Any]) -> None:
+        start(self._report(Order(*arguments)) if name == "order" else self._drain(number, *arguments))
+
+    async def _drain(self, number: int, pid: int) -> None:
+        if self._workers is not None:
+            await self._workers.drain(pid)
+        self._control.reply(number)
+
     async def _report(self, order: Order) -> None:
         try:
             view = await self._mount(order, Share(*order.share or ()))
         except OSError as error:
             view = View(problem=str(error))
-        self._channel.send(CONTROL, json.dumps(view).encode())
+        self._control.notify("view", *view)
 
     async def _mount(self, order: Order, share: Share) -> View:
-        self._blocks.machine = share.machine
         roots = [root for root, stamp in share.roots.items() if not await self._is_same(root, stamp)]
         targets = {root: root for root in roots} | {
             alias: real for alias, real in share.aliases.items() if os.path.realpath(alias) != os.path.realpath(real)
@@ -103,7 +137,7 @@ class Mounter:
         plan = namespace.Plan(order, share, roots, targets, place)
         if builder := namespace.start(plan, self._cleanup):
             link, devices, namespaces = builder
-            self._serve(devices, roots, plan.mount_points, {})
+            self._serve(devices, place, roots, plan.mount_points, {})
             self._readers[link.fileno()] = (finished := Future()).resolve
             await finished
             del self._readers[link.fileno()]
@@ -114,7 +148,7 @@ class Mounter:
         moved = {path: place + real if plan.is_mounted(real) else real for path, real in targets.items()}
         try:
             device, unmounter = mounts.fusermount(place)
-            self._serve([device, mounts.clone(device), unmounter], roots, [], moved)
+            self._serve([device, mounts.clone(device), unmounter], place, roots, [], moved)
         except OSError as error:
             raise OSError(f"user namespaces are denied, and {error}") from None
         return View("", f"{place}/{STATUS_FILE.decode()}", moved=moved)
@@ -132,19 +166,48 @@ class Mounter:
         after = protocol.Attributes(*await self._calls.call("stat", os.fsencode(path)))
         return before.changed_ns <= own_ns <= after.changed_ns
 
-    def _serve(self, fds: Sequence[int], roots: list[str], mount_points: list[str], moved: dict[str, str]) -> None:
+    def _serve(
+        self, fds: Sequence[int], place: str, roots: list[str], mount_points: list[str], moved: dict[str, str]
+    ) -> None:
         """Serve a FUSE connection, to which the first two descriptors belong."""
         socket.send_fds(self._keeper, [b"."], fds)
         calls, device = self._calls, Device(fds[0], fds[1], self._keeper, self._cleanup)
         nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points))
-        files = Files(calls, device, self._cache, self._blocks, nodes)
+        node, order = _Node(self._control), Ordering(calls, device)
+        inputs, locks = Inputs(node), Locks(calls, device, node, order)
+        self._workers = workers = Workers(calls, device, node, order)
+        files = Files(
+            calls,
+            device,
+            self._cache,
+            blocks=self._blocks,
+            nodes=nodes,
+            workers=workers,
+            order=order,
+            inputs=inputs,
+            locks=locks,
+        )
         encoded = {os.fsencode(there): os.fsencode(here) for there, here in moved.items()}
-        names = Names(calls, device, nodes, files, (os.getuid(), os.getgid()), encoded)
-        file_system = FileSystem(calls, device, nodes, names, files)
+        names = Names(
+            calls,
+            device,
+            nodes=nodes,
+            files=files,
+            order=order,
+            inputs=inputs,
+            owner=(os.getuid(), os.getgid()),
+            mount_point=os.fsencode(place),
+            moved=encoded,
+        )
+        file_system = FileSystem(calls, device, node, nodes=nodes, names=names, files=files, locks=locks)
 
         def read() -> None:
             calls.now = monotonic()
             for request in device.requests():
                 file_system.handle(request)
 
-        self._readers |= {device.fd: read, device.helper.fileno(): device.finish_notification}
+        def finish_job() -> None:
+            calls.now = monotonic()
+            device.finish_job()
+
+        self._readers |= {device.fd: read, device.helper.fileno(): finish_job}

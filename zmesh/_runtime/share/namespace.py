@@ -8,6 +8,7 @@ import socket
 import sys
 from collections.abc import Iterator
 
+from zmesh._runtime.share import ssh_config
 from zmesh._runtime.share.settings import (
     PLACEHOLDER_MODE,
     Order,
@@ -89,6 +90,7 @@ def start(plan: Plan, cleanup: contextlib.ExitStack) -> tuple[socket.socket, lis
     """
     if not mounts.can_use_namespace():
         return None
+    mounts.load_cuda_module()
     os.makedirs(plan.place, 0o700, exist_ok=True)
     added: dict[str, list[str]] = {}
     for target in plan.targets:
@@ -122,7 +124,10 @@ def finish(link: socket.socket) -> None:
 
 
 def _build(plan: Plan, added: dict[str, list[str]], link: socket.socket) -> None:
+    ssh_files = ssh_config.files_of_root() if os.getuid() else {}
     namespaces = mounts.unshare()
+    if ssh_files:
+        mounts.replace_files(ssh_files, plan.place)
     for directory in sorted(added):
         mounts.rebuild(directory, added[directory], plan.place)
     device = mounts.mount_fuse(plan.place)

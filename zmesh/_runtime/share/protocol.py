@@ -13,61 +13,70 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from zmesh._base.digest import blake2b
-
 BLOCK_BYTES = 128 << 10  # the unit of reading and caching
 ACKNOWLEDGED_BYTES_MIN = 16 << 10  # smaller blocks are exempt from flow control
-KEY_BYTES = 16
+HASHED_BYTES_MAX = 8 * BLOCK_BYTES  # up to this size, the version of a file is the keys of its blocks
 READ, WRITE, APPEND, CREATE, EXCLUSIVE, TRUNCATE = (1 << bit for bit in range(6))
 SHARED_LOCK, EXCLUSIVE_LOCK, UNLOCK = range(3)
 END = (1 << 63) - 1  # of a locked range that includes all future bytes
 NOW = "now"  # in place of a time
-# SQLite uses the file with this suffix as memory that all connections share. Source: sqlite.org/walformat.html
-WAL_INDEX = b"-shm"
 
 _PACKER = msgpack.Packer(unicode_errors="backslashreplace")
 
 Schema = Mapping[str, Sequence[tuple[type, ...]]]
 _INT, _BYTES, _BOOL = (int,), (bytes,), (bool,)
-_TARGET = (int, bytes)  # a handle or a path
+# A path may come as [path, is a directory, inode]. That is the inode which the host expects of the directory itself, or
+# else of the one that holds the name. If another has taken its place, the request fails with ESTALE.
+_PATH = (bytes, list)
+_TARGET = (int, *_PATH)  # a handle or a path
 _OPTIONAL, _TIME = (int, NoneType), (int, str, NoneType)
 # The arguments of each method of export/session.py. In a message, the number of the request precedes them.
 _OPERATIONS: Schema = {
     "begin": (),
     "stat": (_TARGET,),
-    "vacancy": (_BYTES,),
-    "access": (_BYTES, _INT),
-    "change": (_TARGET, _OPTIONAL, _OPTIONAL, _TIME, _TIME),
-    "entries": (_INT, _BYTES, _BOOL),
-    "mkdir": (_BYTES, _INT),
-    "mknod": (_BYTES, _INT),
-    "symlink": (_BYTES, _BYTES),
-    "readlink": (_BYTES,),
-    "link": (_BYTES, _BYTES),
-    "rename": (_BYTES, _BYTES),
-    "remove": (_BYTES, _BOOL),
-    "space": (_BYTES,),
-    "open": (_INT, _BYTES, _INT, _INT, _OPTIONAL),
-    "peek": (_INT, _BYTES),
+    "vacancy": (_PATH,),
+    "access": (_PATH, _INT),
+    "entries": (_INT, _PATH, _BOOL),
+    "readlink": (_PATH,),
+    "space": (_PATH,),
+    "peek": (_INT, _PATH),
     "refresh": (_INT,),
     "read": (_INT, _INT, _BOOL),
     "received": (_INT,),
     "unresponsive": (_BYTES,),
-    "write": (_INT, _INT, _BYTES),
-    "patch": (_INT, _INT, _BYTES, _BYTES),
     "flush": (_INT,),
     "fsync": (_TARGET,),
     "close": (_INT,),
     "flock": (_INT, _INT),
     "lock": (_INT, _INT, _INT, _INT, _INT),
     "test_lock": (_INT, _INT, _INT, _INT, _INT),
+    "claim": (_INT,),
 }
-TO_EXPORT: Schema = {name: (_INT, *types) for name, types in _OPERATIONS.items()}
+# These have a sequence after the number, or 0 for none; see mount/order.py.
+CHANGES: Schema = {
+    "change": (_TARGET, _OPTIONAL, _OPTIONAL, _TIME, _TIME),
+    "mkdir": (_PATH, _INT),
+    "mknod": (_PATH, _INT),
+    "symlink": (_PATH, _BYTES),
+    "link": (_PATH, _PATH),
+    "rename": (_PATH, _PATH),
+    "remove": (_PATH, _BOOL),
+    "open": (_INT, _PATH, _INT, _INT, _OPTIONAL),
+    "reopen": (_INT, _INT, _INT),
+    "create": (_INT, _PATH, _INT),
+    "write": (_INT, _OPTIONAL, _BYTES),
+    "patch": (_INT, _INT, _BYTES, _BYTES),
+}
+CONFIRMED_LATE = ("create", "write", "patch")  # the failure of one of these ends its sequence
+TO_EXPORT: Schema = {
+    **{name: (_INT, *types) for name, types in _OPERATIONS.items()},
+    **{name: (_INT, _INT, *types) for name, types in CHANGES.items()},
+}
 TO_MOUNT: Schema = {
     "reply": (_INT, (list, bytes, bool, NoneType)),  # (request, value)
     "error": (_INT, (str,), (str,), _BOOL),  # (request, name of the error number, note, whether it fails the task)
-    "forward": (_BYTES, _BYTES),  # (key, node): send this block to that node
-    "block": (_BYTES, (bytes, NoneType)),  # (key, data), from another host
+    "forward": (_BYTES, _BYTES),  # (name, node): send this block to that node
+    "block": (_BYTES, (bytes, NoneType)),  # (name, sealed data), from another host
 }
 
 
@@ -97,8 +106,7 @@ def error_message(request: int, error: OSError) -> list[Any]:
 class Attributes(NamedTuple):
     """The status of a file on the program's machine."""
 
-    device: int
-    inode: int
+    inode: int  # unique across devices
     mode: int
     links: int
     size: int
@@ -107,29 +115,18 @@ class Attributes(NamedTuple):
     changed_ns: int
 
     @classmethod
-    def of(cls, status: os.stat_result) -> "Attributes":
-        """Convert a status. Times are limited to 64 bits."""
+    def of(cls, status: os.stat_result, inode_mask: int) -> "Attributes":
+        """Convert a status; see export/identities.py. Times are limited to 64 bits."""
         accessed_ns, modified_ns, changed_ns = times = status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns
         if not 0 <= accessed_ns | modified_ns | changed_ns <= END:
             accessed_ns, modified_ns, changed_ns = (max(-END, min(ns, END)) for ns in times)
-        device, inode, mode, links, size = (
-            status.st_dev & END,
-            status.st_ino,
-            status.st_mode,
-            status.st_nlink,
-            status.st_size,
-        )
-        return tuple.__new__(cls, (device, inode, mode, links, size, accessed_ns, modified_ns, changed_ns))
+        inode, mode, links, size = status.st_ino ^ inode_mask, status.st_mode, status.st_nlink, status.st_size
+        return tuple.__new__(cls, (inode, mode, links, size, accessed_ns, modified_ns, changed_ns))
 
     @property
-    def version(self) -> bytes:
-        """Identifies the contents of a settled file, together with its path: FAT reassigns inode numbers."""
-        return struct.pack("<3Q2q", self.device, self.inode, self.size, self.modified_ns, self.changed_ns)
-
-
-def block_key(machine: str, version: bytes, index: int) -> bytes:
-    """Return the name under which all hosts cache one block of a file."""
-    return blake2b(b"%s %d %s" % (version, index, machine.encode()), digest_size=KEY_BYTES).digest()
+    def stamp(self) -> bytes:
+        """Differs after most changes of the contents, and on some file systems after all."""
+        return struct.pack("<2Q2q", self.inode, self.size, self.modified_ns, self.changed_ns)
 
 
 def is_large_block(value: object) -> bool:
@@ -156,7 +153,7 @@ def encode(messages: Sequence[Sequence[Any]]) -> bytes:
 
 
 def decode(frame: bytes, schema: Schema) -> list[list[Any]]:
-    """Return the messages of a frame, without any fields that a later release has added.
+    """Return the messages of a frame.
 
     Raises:
         ValueError: The frame is invalid.
@@ -168,7 +165,6 @@ def decode(frame: bytes, schema: Schema) -> list[list[Any]]:
         if not isinstance(message, list) or not message or type(message[0]) is not str or message[0] not in schema:
             raise ValueError("a message is unknown")
         types = schema[message[0]]
-        del message[len(types) + 1 :]
-        if len(message) <= len(types) or not all(map(operator.contains, types, map(type, message[1:]))):
-            raise ValueError(f"a field of {message[0]} is missing or has the wrong type")
+        if len(message) != len(types) + 1 or not all(map(operator.contains, types, map(type, message[1:]))):
+            raise ValueError(f"a field of {message[0]} is missing, surplus or of the wrong type")
     return messages

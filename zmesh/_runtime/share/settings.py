@@ -1,6 +1,7 @@
 """Validates the directories that a program shares, and describes them to nodes, agents and workers."""
 
 import contextlib
+import enum
 import itertools
 import os
 import stat
@@ -16,8 +17,23 @@ from zmesh.exceptions import ConfigError
 if TYPE_CHECKING:
     from zmesh._options.ignore_files import Exclusions
 
+DIRECTORIES_MAX = 500  # that one program names
 PLACEHOLDER_MODE = 0o1700  # marks an empty directory on a host that exists only to be mounted on
-STATUS_FINISH, STATUS_EPOCH, STATUS_BEGIN = range(3)  # the offsets at which a worker reads `View.status_file`
+
+
+class Status(enum.IntEnum):
+    """What a worker asks of its mount, as the offset at which it reads `View.status_file`."""
+
+    FINISH = 0  # like CONFIRM, at the end of a task
+    CONFIRM = 1  # wait for its writes, and return its errors
+    BEGIN = 2  # make its mappings current
+    REFRESH = 3  # make the files that it keeps open for reading current
+    RESUME = 4  # accept its changes again, after a write has failed
+    EPOCH = 5  # return how often this host has added a name
+    REPEATABLE = 6  # a retry of the task may repeat this thread's next changes
+    UNREPEATABLE = 7
+    DRAIN = 8  # wait while its other threads write, since they are about to be killed
+    EXIT = 9  # wait for its writes, and fail the program if one has failed
 
 
 class Share(NamedTuple):
@@ -27,7 +43,6 @@ class Share(NamedTuple):
     roots: Mapping[str, Sequence[int]]
     aliases: Mapping[str, str]  # the real path of each directory that was named through a symbolic link
     installed: Sequence[str]  # the program's Python environments, which hosts replace with their own
-    machine: str  # tells apart the files of different machines in a cache
     commands: Sequence[str] = ()  # the directories on the program's PATH
     platform: str = ""
     libraries: Sequence[str] = ()  # those on its LD_LIBRARY_PATH
@@ -75,7 +90,7 @@ class View(NamedTuple):
 
 def of_job(config: Mapping[str, Any], job: bytes) -> Share | None:
     """Return what the program of a job shares, if anything."""
-    return Share(*config["share"][: len(Share._fields)]) if shares_directories(config, job) else None
+    return Share(*config["share"]) if shares_directories(config, job) else None
 
 
 def describe(given: object) -> Share | None:
@@ -95,6 +110,8 @@ def describe(given: object) -> Share | None:
         raise ConfigError(f"share must be a list of directories; got {given!r}")
     if not given:
         return None
+    if len(given) > DIRECTORIES_MAX:
+        raise ConfigError(f"{setting} names more than {DIRECTORIES_MAX} directories: name one that contains them")
     real_paths = dict(_resolve(setting, os.fsdecode(path)) for path in given)
     tops = outermost([*real_paths.values()])
     _refuse_hidden(setting, real_paths.values(), tops)
@@ -103,7 +120,6 @@ def describe(given: object) -> Share | None:
         if os.path.isabs(logical) and is_text(logical + (real := os.path.realpath(logical, strict=True))):
             real_paths |= {os.path.normpath(logical): real for top in tops if is_below(real, top)}
     aliases = {path: real_paths[path] for path in outermost([*tops, *real_paths]) if path not in tops}
-    machine = f"{os.uname().nodename!a} {os.getuid()}"
     in_use = [*tops]
     with contextlib.suppress(FileNotFoundError):
         in_use.append(os.getcwd())
@@ -115,7 +131,6 @@ def describe(given: object) -> Share | None:
         {top: _stamp(top) for top in tops},
         aliases,
         installed,
-        machine,
         [*filter(is_text, os.get_exec_path())],
         platform(),
         [*filter(is_text, os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep))],
@@ -130,11 +145,13 @@ def rules_of(top: str) -> "Exclusions":
 
 
 def _ignores_case(path: str) -> bool:
+    from zmesh._system import exports
+
     parent, name = os.path.split(path)
     with contextlib.suppress(OSError):
         if name != name.swapcase() and os.path.samefile(path, os.path.join(parent, name.swapcase())):
             return True
-    return sys.platform == "darwin"
+    return exports.is_macos()
 
 
 def _refuse_hidden(setting: str, paths: Iterable[str], tops: Sequence[str]) -> None:
@@ -193,7 +210,7 @@ def environment_paths(prefix: str, in_use: Sequence[str]) -> list[str]:
 
 
 def cache_directory(root: str) -> str:
-    """Return a directory that only this account can use, or "". All releases leave alone what is in `unlocked`."""
+    """Return a directory that only this account can use, or "". Eviction leaves alone what is in `unlocked`."""
     paths = root, f"{root}/unlocked", f"{root}/unlocked/shared-blocks"
     try:
         for path, forbidden in zip(paths, (0o022, 0o022, 0o077), strict=True):

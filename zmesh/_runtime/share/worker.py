@@ -4,7 +4,7 @@ import contextlib
 import errno
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from importlib.machinery import FileFinder, ModuleSpec
 from math import inf
 from time import monotonic
@@ -15,10 +15,8 @@ import msgpack
 from zmesh._base.log import warn
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.settings import (
-    STATUS_BEGIN,
-    STATUS_EPOCH,
-    STATUS_FINISH,
     Share,
+    Status,
     View,
     is_below,
     is_placeholder,
@@ -35,13 +33,16 @@ class Shared:
     Attributes:
         share: What the job shares, or None if nothing.
         is_mounted: Whether `finish_task` has anything to do.
-        has_mappings: Whether `begin_task` has.
+        must_begin: Whether `begin_task` has.
     """
 
     def __init__(self) -> None:
         self.share: Share | None = None
         self.view = View()
-        self.is_mounted = self.has_mappings = False
+        self.is_mounted = self.must_begin = False
+        self._has_mappings = self._is_refused = False  # the latter: whether the mount may refuse changes
+        self._has_inputs = False  # whether it keeps files open for reading
+        self._refreshed_after = -1  # the messages that this worker had received when those were made current
         self._tasks = 0  # how many have finished
         self.is_detached = False
         self._has_view = False
@@ -83,7 +84,7 @@ class Shared:
 
             text = (
                 f"the host {host} denies user namespaces, so its tasks reach the shared directories only by relative "
-                f"paths, not absolute ones. An administrator can run `{mounts.namespace_remedy()}` once on such hosts"
+                f"paths, not absolute ones. To lift that limit, {mounts.namespace_remedy()}"
             )
             warn("share.relative_paths", text, key="")
 
@@ -126,36 +127,80 @@ class Shared:
 
     def epoch(self) -> tuple[int, bytes]:
         """Return a value that changes with each task, and whenever this host adds a name to a shared directory."""
-        return self._tasks, os.pread(self._status, 32, STATUS_EPOCH)
+        return self._tasks, os.pread(self._status, 32, Status.EPOCH)
 
-    def begin_task(self) -> None:
-        """Make the files that earlier tasks have left mapped for writing current."""
-        os.pread(self._status, 1, STATUS_BEGIN)
+    def begin_task(self, messages: int, oldest_s: float = inf) -> None:
+        """Make the files that earlier tasks have left open current, and call `resume`.
 
-    def finish_task(self, started_s: float) -> None:
+        Args:
+            messages: How many this worker has received. Calls that arrive together need only one round trip.
+        """
+        self.resume(oldest_s)
+        if self._has_mappings:
+            self._ask(Status.BEGIN)
+        if self._has_inputs and messages != self._refreshed_after:
+            self._ask(Status.REFRESH)
+            self._refreshed_after = messages
+
+    def resume(self, oldest_s: float = inf) -> None:
+        """End the refusal of changes that follows a failed write.
+
+        Args:
+            oldest_s: When the oldest running call began. The refusal lasts while one runs that the failure concerns.
+        """
+        if self._is_refused and oldest_s > self._failure[0]:
+            self._is_refused = False
+            self._ask(Status.RESUME)
+
+    def finish_task(self, started_s: float, *, is_over: bool = True) -> None:
         """Wait until this worker's writes have reached the program's machine.
 
         Args:
             started_s: When the task began. An error fails all calls that were running, since any may have caused it.
+            is_over: False if the task goes on.
 
         Raises:
             OSError: A write has failed, or a file could not be reached, even if the task has ignored that.
         """
-        self._take_notes()
+        self._take_notes(Status.FINISH if is_over else Status.CONFIRM)
         failed_s, number, note = self._failure
         if failed_s >= started_s:
             raise OSError(number, note)
 
-    def _take_notes(self) -> list[str]:
-        errors = self.take_errors()
+    def _take_notes(self, request: Status) -> list[str]:
+        errors = self._take_errors(request)
         for number, note, fails_task in reversed(errors):
             if fails_task:
                 self._failure = monotonic(), number, note
         return [note for _, note, _ in errors]
 
+    def dismiss_errors(self, *, is_over: bool = False) -> None:
+        """Wait for this worker's writes, and let no failure among them fail a task."""
+        was_refused = self._is_refused
+        self._take_errors(Status.FINISH if is_over else Status.CONFIRM)
+        if self._is_refused and not was_refused:
+            self._ask(Status.RESUME)
+
+    @contextlib.contextmanager
+    def repeatable(self) -> Iterator[None]:
+        """Let the task be retried even if this thread changes files that it has read."""
+        self._ask(Status.REPEATABLE)
+        try:
+            yield
+        finally:
+            self._ask(Status.UNREPEATABLE)
+
+    def await_other_threads(self) -> None:
+        """Wait while threads that are about to be killed write shared files. Unfinished ones fail the program."""
+        self._ask(Status.DRAIN)
+
+    def exit(self) -> None:
+        """Wait for this worker's last writes. A failed one fails the program."""
+        self._ask(Status.EXIT)
+
     def explain(self, error: BaseException) -> None:
         """Like `finish_task`, for a task that has failed anyway: add the causes of file errors to its exception."""
-        notes = self._take_notes()
+        notes = self._take_notes(Status.FINISH)
         if isinstance(error, OSError) and self.view.status_file:
             if error.errno == errno.EROFS and self.view.scaffolds:
                 paths = (
@@ -167,6 +212,8 @@ class Shared:
                         for path in map(os.fsdecode, paths)
                         if not self.contains(os.path.realpath(path))
                     ]
+            elif error.errno == errno.ENODEV:
+                notes.append("Before Linux 6.6, a shared file that is open for appending cannot be mapped: use 'r+b'")
             elif error.errno == errno.EXDEV:
                 notes.append(f"Each directory of {SHARE_VARIABLE} is a mount: use shutil.move, or share their parent")
         with contextlib.suppress(AttributeError):  # its attributes are frozen
@@ -179,12 +226,17 @@ class Shared:
             return "That host denies user namespaces, so only relative paths reach the shared directories"
         return f"{path} is not in a shared directory. If it is the program's, add its directory to {SHARE_VARIABLE}"
 
-    def take_errors(self) -> list[tuple[int, str, bool]]:
-        """Read the status file; see mount/workers.py."""
+    def _take_errors(self, request: Status) -> list[tuple[int, str, bool]]:
         self._tasks += 1
-        status = os.pread(self._status, _STATUS_BYTES, STATUS_FINISH) if self.is_mounted else b""
-        self.has_mappings, errors = msgpack.unpackb(status) if status else (False, [])
+        status = self._ask(request)
+        self._has_mappings, self._has_inputs, errors = msgpack.unpackb(status) if status else (False, False, [])
+        self._is_refused = self._is_refused or any(fails_task for _, _, fails_task in errors)
+        self.must_begin = self._has_mappings or self._has_inputs or self._is_refused
         return list(errors)
+
+    def _ask(self, request: Status) -> bytes:
+        """Read the status file; see mount/workers.py."""
+        return os.pread(self._status, _STATUS_BYTES, request) if self.is_mounted else b""
 
     def _finder(self, path: str) -> "_Finder":
         if not self.contains(path) or os.path.splitext(path)[1] in (".zip", ".egg", ".whl"):

@@ -199,6 +199,7 @@ class ActorProcess:
 
     def shut_down(self) -> Outcome:
         """Notify all callers that the actor has exited. Return the outcome of the creation task."""
+        shared.resume()
         if self.checkpoints is not None:
             self.checkpoints.finish()
         self._call_shutdown()

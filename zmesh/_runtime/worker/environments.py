@@ -71,7 +71,7 @@ class Environment:
         self.driver = config.get("driver", b"")
         shared.join(share_settings.of_job(config, job_id), is_detached=config.get("driver", job_id) != job_id)
         self._apply_config()
-        shared.take_errors()  # those of checking the import path
+        shared.dismiss_errors(is_over=True)  # those of checking the import path
         self.files.join(config, job_id)
         self._ignore_set_variables()
 

@@ -14,11 +14,13 @@ from typing import NoReturn
 
 from zmesh import _system
 from zmesh._base.log import warn
+from zmesh._core.exit_limits import WRITES_END_S
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker.forkserver import kill_descendants
 
 EXIT_TIMEOUT_S = 30  # the process is killed if its exit handlers take longer than this
 # How long to wait for non-daemon threads. This must be less than the time after which the node kills a worker that was
-# told to exit (END_S in _core/records.py).
+# told to exit (END_S in _core/exit_limits.py).
 JOIN_TIMEOUT_S = 3.0
 
 _fflush = ctypes.CDLL(None).fflush
@@ -27,17 +29,33 @@ _fflush = ctypes.CDLL(None).fflush
 def finish() -> None:
     """Join threads, run `atexit` handlers and close files. Must be called only once, in the main thread."""
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(EXIT_TIMEOUT_S)
+    if shared.is_mounted:
+        signal.alarm(EXIT_TIMEOUT_S + int(WRITES_END_S) + 1)
+        timer = threading.Timer(EXIT_TIMEOUT_S, _time_out)
+        timer.daemon = True
+        with contextlib.suppress(RuntimeError):  # no thread can be started
+            timer.start()
+        shared.resume()
+    else:
+        signal.alarm(EXIT_TIMEOUT_S)
     _join_threads()
     atexit._run_exitfuncs()
     close_files()
+    shared.exit()
     signal.alarm(0)
+
+
+def _time_out() -> None:
+    shared.await_other_threads()
+    if signal.alarm(0):  # the exit handlers are still running
+        signal.raise_signal(signal.SIGALRM)
 
 
 def exit_process(code: int) -> NoReturn:
     """Run `atexit` handlers, close files and exit, without a timeout. May be called from any thread."""
     atexit._run_exitfuncs()
     close_files()
+    shared.exit()
     kill_descendants()
     os._exit(code)
 
@@ -54,6 +72,8 @@ def _join_threads() -> None:
     while (threads := _user_threads()) and monotonic() < deadline:
         threads[0].join(deadline - monotonic())
     if threads:
+        shared.await_other_threads()
+    if threads := _user_threads():
         warn(
             "workers.terminated_threads",
             f"threads were terminated {JOIN_TIMEOUT_S:g} s after their actor or worker exited: "
@@ -98,5 +118,9 @@ def _flush_native_runtimes() -> None:
 
 
 def _closing_order(file: io.IOBase) -> int:
-    """Return a sort key that puts text wrappers first, then compressors, and then the underlying buffered files."""
-    return 0 if isinstance(file, io.TextIOBase) else 2 if isinstance(file, io.BufferedWriter | io.BufferedRandom) else 1
+    """Return a sort key that puts text wrappers first, then compressors, buffered files, and their raw files."""
+    if isinstance(file, io.TextIOBase):
+        return 0
+    if isinstance(file, io.BufferedWriter | io.BufferedRandom):
+        return 2
+    return 3 if isinstance(file, io.FileIO) else 1

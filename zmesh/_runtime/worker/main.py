@@ -309,6 +309,7 @@ class Worker:
             except KeyboardInterrupt:
                 self._in_user_code = None
                 if self._interrupt == (running.victim, running.seq, running.attempt):
+                    shared.dismiss_errors(is_over=True)
                     return CANCELLED, None, [], 0
                 raise
         except BaseException as error:
@@ -325,8 +326,8 @@ class Worker:
 
     def _call(self, running: Running, spec: WorkSpec) -> Outcome:
         try:
-            if shared.has_mappings:
-                shared.begin_task()
+            if shared.must_begin:
+                shared.begin_task(self.core.received)
             if PROCESS.undo:
                 definitions.undo()
             if spec is not self._entered_spec or self._changes.expired:
@@ -362,6 +363,7 @@ class Worker:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
         if self._checks_host:
             self._check_host()
+        if shared.is_mounted:
             shared.finish_task(running.started)
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
@@ -485,8 +487,10 @@ class Worker:
             ObjectLostError: the value of an argument is lost.
         """
         try:
-            if shared.has_mappings:
-                shared.begin_task()
+            if shared.must_begin:
+                with self.reactor.lock:
+                    calls_s = [call.started for call in self.core.server.running.values()]
+                shared.begin_task(self.core.received, min(calls_s, default=running.started))
             return self._arguments.read(running)
         except ArgumentLost as lost:
             raise lost.error from None
@@ -545,7 +549,8 @@ class Worker:
         """Serialize an item that a generator task has yielded, and send it to the task's owner."""
         if self._checks_host:
             self._check_host()
-            shared.finish_task(running.started)
+        if shared.is_mounted:
+            shared.finish_task(running.started, is_over=False)
         status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn(poll=False) as now:

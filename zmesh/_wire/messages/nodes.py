@@ -213,13 +213,15 @@ class Stop:
 class Kill:
     """Client to node: kill `worker` if it is still running this attempt of the client's task.
 
-    `reason` is "timeout", or "cancel" for a forced cancellation.
+    `reason` is "timeout", or "cancel" for a forced cancellation. `is_exit` says that the worker's actor has only
+    run out of time to exit.
     """
 
     worker: PeerID
     seq: int
     attempt: Count
     reason: str
+    is_exit: bool = False
 
 
 @message(11)

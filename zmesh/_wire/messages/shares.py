@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from zmesh._wire.ids import PeerID
+from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import message
 
 
@@ -28,3 +28,36 @@ class ShareChecked:
 
     job: PeerID
     problem: str
+
+
+@message(190)
+class InputChanged:
+    """To a task's owner, also by way of nodes: the task changes a shared file that it reads, so do not retry it."""
+
+    owner: PeerID
+    worker: PeerID
+    seq: int
+    path: str
+
+
+@message(191)
+class WritesLost:
+    """Node to driver: a worker has exited, or is about to be killed, without completing a shared file."""
+
+    problem: str
+
+
+@message(192)
+class NameWrites:
+    """Driver to its node: which shared files are these hosts writing?"""
+
+    request: int
+    hosts: list[NodeID]
+
+
+@message(193)
+class WritesNamed:
+    """The reply to NameWrites."""
+
+    request: int
+    paths: list[str]

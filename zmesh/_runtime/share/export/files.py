@@ -4,17 +4,16 @@ import contextlib
 import errno
 import fcntl
 import os
+import stat
 import time
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._runtime.share import protocol
-from zmesh._runtime.share.export.locks import Lock, LockTable
 from zmesh._runtime.share.export.tree import Tree
-from zmesh._runtime.share.protocol import END, EXCLUSIVE_LOCK, UNLOCK, Attributes, error_of
+from zmesh._runtime.share.export.versions import Versions
+from zmesh._runtime.share.locks import Lock, LockTable
+from zmesh._runtime.share.protocol import END, EXCLUSIVE_LOCK, SHARED_LOCK, UNLOCK, Attributes, error_of
 from zmesh._system import exports
 
-# A file may change again within this time without getting another timestamp: a tick of the kernel, or on FAT 2 s.
-TICK_NS, COARSE_TICK_NS = 20_000_000, 2_100_000_000
 PINNED_MAX = 64
 PINNED_S = 5.0
 LOCK_OPERATIONS = (fcntl.LOCK_SH, fcntl.LOCK_EX, fcntl.LOCK_UN)
@@ -27,29 +26,23 @@ class File:
     fd: int
     path: bytes
     flags: int
-    identity: tuple[int, int]  # (device, inode)
-    version: bytes = b""  # of the contents that may be cached
+    identity: int  # the inode number that hosts see
+    inode_mask: int  # see `Identities.mask_of`
+    is_appending: bool = False
+    is_written: bool = False
 
     def attributes(self) -> Attributes:
         """Return the current status."""
-        return Attributes.of(os.fstat(self.fd))
+        return Attributes.of(os.fstat(self.fd), self.inode_mask)
 
-    def refresh(self) -> tuple[Attributes, bool]:
-        """Return the status, and whether the file is settled: any later change will give it another version."""
-        now_ns, attributes = time.time_ns(), self.attributes()
-        remaining_ns = attributes.changed_ns + (TICK_NS if attributes.changed_ns % 10**7 else COARSE_TICK_NS) - now_ns
-        is_large_input = attributes.size > 8 * protocol.BLOCK_BYTES and self.flags & os.O_ACCMODE == os.O_RDONLY
-        if 0 < remaining_ns <= TICK_NS and is_large_input:  # waiting is cheaper than sending it to each host
-            time.sleep(remaining_ns / 1e9)
-            remaining_ns = 0
-        is_settled = remaining_ns <= 0 and not self.flags & os.O_WRONLY
-        is_settled = is_settled and exports.track_mappings(self.fd, self.path, attributes.device)
-        self.version = attributes.version if is_settled else b""
-        return attributes, is_settled
-
-    def write(self, offset: int, data: bytes) -> None:
-        """Write all the data, at the end if the file is open for appending."""
-        os.lseek(self.fd, offset, os.SEEK_SET)
+    def write(self, offset: int | None, data: bytes) -> None:
+        """Write all the data. Without an offset, append it."""
+        if (offset is None) != self.is_appending:
+            fcntl.fcntl(self.fd, fcntl.F_SETFL, fcntl.fcntl(self.fd, fcntl.F_GETFL) ^ os.O_APPEND)
+            self.is_appending = offset is None
+        if offset is not None:
+            os.lseek(self.fd, offset, os.SEEK_SET)
+        self.is_written = True
         while data:
             data = data[os.write(self.fd, data) :]
 
@@ -59,14 +52,21 @@ class _Locked:
     table: LockTable = field(default_factory=LockTable)
     # Closing any descriptor of a file would drop this process's record locks on it, so these wait, or are reused.
     unclosed: list[File] = field(default_factory=list)
+    shared_flocks: set[tuple[bytes, int]] = field(default_factory=set)  # (node, handle)
+    owner: bytes = b""  # the host that uses it as shared memory; see mount/locks.py
+
+    def holders(self) -> set[bytes]:
+        """Return the hosts that have a lock on it."""
+        return {lock.node for lock in self.table.locks} | {node for node, _ in self.shared_flocks}
 
 
 class Files:
     """Opens, locks and closes files for all hosts."""
 
-    def __init__(self, tree: Tree) -> None:
+    def __init__(self, tree: Tree, versions: Versions) -> None:
         self._tree = tree
-        self._locked: dict[tuple[int, int], _Locked] = {}
+        self._versions = versions
+        self._locked: dict[int, _Locked] = {}
         # A host looks a file up and then opens it. If it was replaced in between, the kernel tries only once more. So
         # for a while, lookups of that path open the file in advance.
         self._contended: dict[bytes, set[int]] = {}  # the flags of the failed attempts, by path
@@ -79,12 +79,12 @@ class Files:
             return self._open(path, flags, mode)
         for spares in (self._pinned, *(locked.unclosed for locked in self._locked.values())):
             for file in spares:
-                if (file.path, file.flags, file.identity[1]) == (path, flags, inode):
+                if (file.path, file.flags, file.identity) == (path, flags, inode):
                     spares.remove(file)
                     return file
         with contextlib.suppress(FileNotFoundError):
             file = self._open(path, flags, mode)
-            if file.identity[1] == inode:
+            if file.identity == inode:
                 return file
             self.close(file)
         self._contended.setdefault(path, set()).add(flags)
@@ -95,7 +95,22 @@ class Files:
 
     def _open(self, path: bytes, flags: int, mode: int) -> File:
         fd, status = self._tree.open(path, flags, mode)
-        return File(fd, path, flags, (status.st_dev, status.st_ino))
+        mask = self._tree.identities.mask_of(status.st_dev)
+        return File(fd, path, flags, status.st_ino ^ mask, mask, is_appending=bool(flags & os.O_APPEND))
+
+    def reopen(self, file: File, flags: int) -> File:
+        """Open a file again that has no name left."""
+        if file.attributes().links:
+            raise error_of(errno.ESTALE)
+        fd = os.open(f"/dev/fd/{file.fd}", flags & os.O_ACCMODE)
+        return File(fd, file.path, flags, file.identity, file.inode_mask)
+
+    def refresh(self, file: File) -> tuple[Attributes, bytes]:
+        """Return the status and version of a file; see versions.py."""
+        now_ns, attributes = time.time_ns(), file.attributes()
+        if file.flags & os.O_ACCMODE == os.O_WRONLY:
+            return attributes, b""
+        return attributes, self._versions.of(file.fd, file.path, attributes, now_ns)
 
     def look_up(self, path: bytes) -> Attributes:
         """Return the status of a path, without following a link."""
@@ -110,9 +125,13 @@ class Files:
             except OSError as error:
                 if error.errno == errno.ENOENT:
                     raise
-        if (status := self._tree.entry(path)[2]) is None:
+        parent, name, status = self._tree.entry(path)
+        if status is None:
             raise error_of(errno.ENOENT)
-        return Attributes.of(status)
+        attributes = self._tree.identities.attributes(status)
+        if stat.S_ISDIR(status.st_mode):
+            self._tree.identities.pin(attributes.inode, parent, name)
+        return attributes
 
     def close(self, file: File, node: bytes = b"", handle: int = 0) -> None:
         """Close a file, and release the locks that were taken through this handle."""
@@ -120,53 +139,101 @@ class Files:
             for lock in self._table(file).locks:
                 if (lock.node, lock.handle) == (node, handle):
                     self.lock(file, lock._replace(kind=UNLOCK))
-        if file.identity in self._locked:
-            fcntl.flock(file.fd, fcntl.LOCK_UN)
+            self.flock(file, node, handle, UNLOCK)
+        if self._has_record_locks(file):
             self._locked[file.identity].unclosed.append(file)
         else:
             os.close(file.fd)
 
     def flush(self, file: File) -> None:
         """Raise the errors that a network file system reports only when a descriptor is closed."""
-        if file.identity not in self._locked:
+        if not self._has_record_locks(file):
             os.close(os.dup(file.fd))
+
+    def _has_record_locks(self, file: File) -> bool:
+        locked = self._locked.get(file.identity)
+        return locked is not None and bool(locked.table.locks or locked.owner)
 
     def _table(self, file: File) -> LockTable:
         return self._locked[file.identity].table if file.identity in self._locked else LockTable()
 
     def conflict(self, file: File, wanted: Lock) -> tuple[int, int, int] | None:
-        """Return the (kind, start, end) of a lock on any machine that prevents this one."""
-        table = self._table(file)
-        if file.path.endswith(protocol.WAL_INDEX):  # machines share no memory, so they must take turns
-            is_taken = any(lock.node != wanted.node for lock in table.locks)
-            if is_taken or exports.conflicting_lock(file.fd, True, 0, 0):
-                return EXCLUSIVE_LOCK, 0, END
-        if lock := table.conflict(wanted):
+        """Return the (kind, start, end) of a lock on any machine that prevents this one.
+
+        Raises:
+            OSError: EBUSY, if there is none but another machine uses the file as shared memory.
+        """
+        if lock := self._table(file).conflict(wanted):
             return lock.kind, lock.start, lock.end
         length = _length(wanted.start, wanted.end)
         if local := exports.conflicting_lock(file.fd, wanted.kind == EXCLUSIVE_LOCK, wanted.start, length):
-            is_exclusive, start, length = local
-            return int(is_exclusive), start, start + length if length else END
+            return int(local.is_exclusive), local.start, local.start + local.length if local.length else END
+        self._check_turn(file, wanted.node)
         return None
 
-    def lock(self, file: File, wanted: Lock) -> bool:
-        """Take or release a record lock without waiting. Return whether no host had any lock on the file before."""
+    def _check_turn(self, file: File, node: bytes) -> None:
         locked = self._locked.get(file.identity) or _Locked()
-        is_first, is_whole = not locked.table.locks, file.path.endswith(protocol.WAL_INDEX)
+        if locked.owner not in (b"", node):
+            raise error_of(errno.EBUSY)
+        inode = file.identity ^ file.inode_mask
+        local = None if node in locked.holders() else exports.conflicting_lock(file.fd, True, 0, 0)
+        if local is not None and exports.maps_for_writing(local.pid, inode, os.path.basename(file.path)):
+            raise error_of(errno.EBUSY)
+
+    def lock(self, file: File, wanted: Lock) -> None:
+        """Take or release a record lock without waiting."""
+        locked = self._locked.get(file.identity) or _Locked()
         if wanted.kind != UNLOCK:
             if self.conflict(file, wanted):
                 raise error_of(errno.EAGAIN)
-            _lock(file, *((EXCLUSIVE_LOCK, 0, END) if is_whole else (wanted.kind, wanted.start, wanted.end)))
+            if not locked.owner:
+                _lock(file, wanted.kind, wanted.start, wanted.end)
         locked.table.apply(wanted)
-        self._locked[file.identity] = locked
-        if not locked.table.locks:
-            _lock(file, UNLOCK, 0, END)
-            for spare in self._locked.pop(file.identity).unclosed:
-                os.close(spare.fd)
-        elif not is_whole:
+        if not locked.owner:
             for start, end in locked.table.gaps(wanted.start, wanted.end):
                 _lock(file, UNLOCK, start, end)
-        return is_first
+        self._update(file, locked)
+
+    def flock(self, file: File, node: bytes, handle: int, kind: int) -> None:
+        """Lock or unlock a whole file without waiting."""
+        if kind == SHARED_LOCK:
+            self._check_turn(file, node)
+        locked = self._locked.get(file.identity) or _Locked()
+        locked.shared_flocks.discard((node, handle))
+        try:
+            fcntl.flock(file.fd, LOCK_OPERATIONS[kind] | fcntl.LOCK_NB)
+            if kind == SHARED_LOCK:
+                locked.shared_flocks.add((node, handle))
+        finally:
+            self._update(file, locked)
+
+    def claim(self, file: File, node: bytes) -> bool:
+        """Give a file to a host until it has no lock on it. Return False if another machine may be using its pages."""
+        locked = self._locked.get(file.identity)
+        if locked is None or node not in locked.holders() or locked.owner not in (b"", node):
+            return False
+        try:
+            _lock(file, EXCLUSIVE_LOCK, 0, END)
+        except (BlockingIOError, PermissionError):
+            return False
+        locked.owner = node
+        return True
+
+    def _update(self, file: File, locked: _Locked) -> None:
+        holders = locked.holders()
+        if locked.owner and locked.owner not in holders:
+            locked.owner = b""
+            for start, end in locked.table.gaps(0, END):
+                _lock(file, UNLOCK, start, end)
+            for lock in locked.table.locks:
+                with contextlib.suppress(OSError):  # this descriptor cannot read, so the range stays exclusive
+                    _lock(file, lock.kind, lock.start, lock.end)
+        if holders:
+            self._locked[file.identity] = locked
+        else:
+            self._locked.pop(file.identity, None)
+        while locked.unclosed and not self._has_record_locks(file):
+            os.close(locked.unclosed.pop().fd)
 
 
 def _length(start: int, end: int) -> int:

@@ -20,9 +20,9 @@ class HolderFile:
         except OSError:
             self._fd = _system.memory_file("zmesh-holders")
 
-    def replace(self, key: bytes, node: bytes) -> bytes:
+    def replace(self, name: bytes, node: bytes) -> bytes:
         """See `sender.Holders`."""
-        tag, offset = key[:_TAG_BYTES], int.from_bytes(key[_TAG_BYTES:]) % SLOTS * _SLOT_BYTES
+        tag, offset = name[:_TAG_BYTES], int.from_bytes(name[_TAG_BYTES:]) % SLOTS * _SLOT_BYTES
         with contextlib.suppress(OSError):
             previous = os.pread(self._fd, _SLOT_BYTES, offset)
             os.pwrite(self._fd, tag + node, offset)

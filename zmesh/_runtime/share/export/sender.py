@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
+from zmesh._runtime.share import sealing
 from zmesh._runtime.share.protocol import ACKNOWLEDGED_BYTES_MIN, error_message
 from zmesh._runtime.share.window import Window
 
@@ -14,7 +15,7 @@ AVOID_S = 60.0  # a host that has not responded to another is not asked for bloc
 class Holders(Protocol):
     """Remembers which host last got each block."""
 
-    def replace(self, key: bytes, node: bytes) -> bytes:
+    def replace(self, name: bytes, node: bytes) -> bytes:
         """Record the new holder of a block, and return the previous one, or b""."""
 
 
@@ -24,8 +25,7 @@ class Read(NamedTuple):
     node: bytes
     number: int
     may_forward: bool
-    key: bytes  # empty if the block must not be cached
-    load: Callable[[], tuple[bytes, bytes]]  # returns the key as it is now, and the data
+    load: Callable[[], tuple[bytes, bytes]]  # returns the key and the data
 
 
 class Sender:
@@ -78,19 +78,19 @@ class Sender:
             self._window.in_flight -= nbytes
 
     def _serve(self, request: Read, now: float) -> None:
-        node, number, key = request.node, request.number, request.key
-        holder = key and self._holders.replace(key, node)
+        node, number = request.node, request.number
+        try:
+            key, data = request.load()
+        except OSError as error:
+            self._send(node, error_message(number, error))
+            return
+        holder = self._holders.replace(name := sealing.name_of(key), node)
         if request.may_forward and holder == node:
             self._send(node, ["reply", number, [key, None, b""]])
             return
         if request.may_forward and holder and self._avoided_until_s.get(holder, 0.0) <= now:
             self._send(node, ["reply", number, [key, None, holder]])
-            self._send(holder, ["forward", key, node])
-            return
-        try:
-            key, data = request.load()
-        except OSError as error:
-            self._send(node, error_message(number, error))
+            self._send(holder, ["forward", name, node])
             return
         self._send(node, ["reply", number, [key, data, b""]])
         if len(data) >= ACKNOWLEDGED_BYTES_MIN and (node, number) not in self._in_flight:

@@ -2,18 +2,23 @@
 
 import errno
 import os
+import traceback
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
+from zmesh._core.exit_limits import END_S
 from zmesh._runtime.share import protocol
 from zmesh._runtime.share.export.files import Files
 from zmesh._runtime.share.export.sender import Holders, Read, Sender
 from zmesh._runtime.share.export.session import Session
 from zmesh._runtime.share.export.tree import Tree
+from zmesh._runtime.share.export.versions import Versions
 from zmesh._runtime.share.protocol import BLOCK_BYTES, ExplainedError, error_message, error_of
 
 POLL_S = 0.5
 FRAME_MESSAGES_MAX = 32
+NAMED_FILES_MAX = 10
 _CHANGE_DIRECTORIES = ("change", "remove", "rename")
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
@@ -25,14 +30,22 @@ class Server:
         send: Called with a node and a frame. An empty frame says that the node has no session.
     """
 
-    def __init__(self, tree: Tree, machine: str, holders: Holders, send: Callable[[bytes, bytes], None]) -> None:
+    def __init__(self, tree: Tree, versions: Versions, holders: Holders, send: Callable[[bytes, bytes], None]) -> None:
         self._tree = tree
-        self._machine = machine
+        self._versions = versions
         self._send = send
-        self._files = Files(tree)
+        self._files = Files(tree, versions)
         self._sender = Sender(holders, self._reply)
         self._sessions: dict[bytes, Session] = {}
         self._replies: dict[bytes, list[list[Any]]] = {}
+        self._written_s: dict[bytes, float] = {}  # when each host with a session last wrote
+
+    def being_written(self, nodes: list[bytes], now: float) -> list[str]:
+        """Name the files that some hosts are writing. Between two files, that is just "a file"."""
+        paths = [path for node in nodes if node in self._sessions for path in self._sessions[node].being_written()]
+        if not paths and any(now < self._written_s.get(node, -inf) + END_S for node in nodes):
+            return ["a file"]
+        return [*map(protocol.shown, paths[:NAMED_FILES_MAX])]
 
     def receive(self, node: bytes, frame: bytes, now: float) -> None:
         """Handle a frame. An empty or invalid one ends the host's session."""
@@ -71,12 +84,19 @@ class Server:
             self._send(node, protocol.encode(self._replies.pop(node)))
 
     def _end(self, node: bytes) -> None:
+        self._written_s.pop(node, None)
         if node in self._sessions:
             self._sessions.pop(node).end()
 
     def _handle(self, node: bytes, name: str, number: int, arguments: list[Any], now: float) -> None:
-        reply = None
+        session, reply = self._sessions[node], None
+        sequence = arguments.pop(0) if name in protocol.CHANGES else 0
+        is_late = name in protocol.CONFIRMED_LATE
+        if is_late:
+            self._written_s[node] = now
         try:
+            session.check_sequence(sequence)
+            arguments = [self._tree.confirm(*value) if type(value) is list else value for value in arguments]
             if name == "read":
                 self._read(node, number, now, *arguments)
             elif name == "received":
@@ -84,14 +104,12 @@ class Server:
             elif name == "unresponsive":
                 self._sender.avoid(arguments[0], now)
             else:
-                reply = ["reply", number, getattr(self._sessions[node], name)(*arguments)]
-        except OSError as error:
-            if error.errno in _EXHAUSTED:
-                note = f"The program's machine cannot serve its shared directories: {error.strerror}"
-                error = ExplainedError(error.errno, note, fails_task=True)
+                reply = ["reply", number, getattr(session, name)(*arguments)]
+        except Exception as cause:
+            error = _as_error(cause)
             reply = error_message(number, error)
-        except (ValueError, OverflowError, LookupError):  # an argument is out of range
-            reply = error_message(number, error_of(errno.EINVAL))
+            if is_late and sequence:
+                session.end_sequence(sequence, error)
         if reply and number:
             self._reply(node, reply)
 
@@ -99,14 +117,23 @@ class Server:
         session, offset = self._sessions[node], index * BLOCK_BYTES
         if not 0 <= offset < protocol.END - BLOCK_BYTES:
             raise error_of(errno.EINVAL)
-        opened = session.file(handle)
-        attributes = opened.attributes()
-        version = attributes.version
-        key = protocol.block_key(self._machine, version + opened.path, index) if version == opened.version else b""
 
         def load() -> tuple[bytes, bytes]:
-            file = session.file(handle)  # it may have been closed since
-            data = os.pread(file.fd, BLOCK_BYTES, offset)
-            return key if key and file.attributes().version == version else b"", data
+            data = os.pread(session.file(handle).fd, BLOCK_BYTES, offset)  # it may have been closed since
+            return self._versions.key_of(data), data
 
-        self._sender.read(Read(node, number, may_forward, key, load), attributes.size - offset, now)
+        self._sender.read(Read(node, number, may_forward, load), session.file(handle).attributes().size - offset, now)
+
+
+def _as_error(cause: Exception) -> OSError:
+    """Return the error with which an exception fails its request."""
+    if isinstance(cause, ValueError | OverflowError | LookupError):  # an argument is out of range
+        return error_of(errno.EINVAL)
+    if not isinstance(cause, OSError):
+        number, problem = errno.EIO, traceback.format_exception_only(cause)[-1].strip()
+    elif cause.errno in _EXHAUSTED:
+        number, problem = cause.errno, str(cause.strerror)
+    else:
+        return cause
+    note = f"The program's machine cannot serve a request for its shared directories: {problem}"
+    return ExplainedError(number, note, fails_task=True)

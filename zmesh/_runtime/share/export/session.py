@@ -1,8 +1,7 @@
-"""The file operations of one host. Each public method is a request of protocol.py."""
+"""The file operations of one host. Each request of protocol.py is handled by the method of its name."""
 
 import contextlib
 import errno
-import fcntl
 import functools
 import itertools
 import os
@@ -12,13 +11,14 @@ from collections.abc import Generator
 
 from zmesh._runtime.share import protocol
 from zmesh._runtime.share.export import patches
-from zmesh._runtime.share.export.files import LOCK_OPERATIONS, File, Files
-from zmesh._runtime.share.export.locks import Lock
-from zmesh._runtime.share.export.tree import Tree
+from zmesh._runtime.share.export.files import File, Files
+from zmesh._runtime.share.export.tree import Link, Tree
+from zmesh._runtime.share.locks import Lock
 from zmesh._runtime.share.protocol import NOW, Attributes, ExplainedError, error_of
 from zmesh._system import exports
 
 PAGE_ENTRIES = 4096  # of a listing
+ENDED_MAX = 1000  # the sequences whose failure is remembered; the mount knows the older ones
 _ACCESS = {protocol.READ: os.O_RDONLY, protocol.WRITE: os.O_WRONLY, protocol.READ | protocol.WRITE: os.O_RDWR}
 _FLAGS = {protocol.APPEND: os.O_APPEND, protocol.CREATE: os.O_CREAT, protocol.EXCLUSIVE: os.O_EXCL}
 _FILE_MODES, _DIRECTORY_MODES = 0o1777, 0o3777  # no host can create a setuid or setgid program
@@ -36,6 +36,22 @@ class Session:
         self._files = files
         self._open: dict[int, File] = {}
         self._listings: dict[int, Generator[Entry, None, None]] = {}
+        self._ended: dict[int, int] = {}  # the error number that has ended each sequence
+
+    def check_sequence(self, sequence: int) -> None:
+        """Refuse a change that follows a failed write."""
+        if sequence in self._ended:
+            raise error_of(self._ended[sequence])
+
+    def end_sequence(self, sequence: int, error: OSError) -> None:
+        """Handle a failed write."""
+        self._ended[sequence] = error.errno or errno.EIO
+        if len(self._ended) > ENDED_MAX:
+            del self._ended[next(iter(self._ended))]
+
+    def being_written(self) -> list[bytes]:
+        """Return the paths of the open files that the host has changed."""
+        return [file.path for file in self._open.values() if file.is_written]
 
     def end(self) -> None:
         """Close everything."""
@@ -124,14 +140,15 @@ class Session:
         return page, handle not in self._listings
 
     def _scan(self, path: bytes) -> Generator[Entry, None, None]:
-        fd, _ = self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        fd, status = self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            yield from ((name, os.fstat(fd).st_ino, stat.S_IFDIR) for name in (b".", b".."))
+            mask = self._tree.identities.mask_of(status.st_dev)
+            yield from ((name, status.st_ino ^ mask, stat.S_IFDIR) for name in (b".", b".."))
             with os.scandir(fd) as entries:
                 for entry in entries:
                     name, kind = os.fsencode(entry.name), _type_of(entry)
                     if not self._tree.why_hidden(path + b"/" + name, kind == stat.S_IFDIR):
-                        yield name, entry.inode(), kind
+                        yield name, entry.inode() ^ mask, kind
         finally:
             os.close(fd)
 
@@ -139,7 +156,7 @@ class Session:
         """Create a directory."""
         parent, name = self._tree.parent(path, changes=True, is_directory=True)
         os.mkdir(name, mode & _DIRECTORY_MODES, dir_fd=parent)
-        return Attributes.of(os.lstat(name, dir_fd=parent))
+        return self.stat(path)
 
     def mknod(self, path: bytes, mode: int) -> Attributes:
         """Create the name of a pipe or socket. As in NFS, it connects only the processes of one host."""
@@ -148,7 +165,7 @@ class Session:
             raise error_of(errno.EPERM)
         parent, name = self._tree.parent(path, changes=True)
         os.mknod(name, stat.S_IFMT(mode) | mode & _FILE_MODES, dir_fd=parent)
-        return Attributes.of(os.lstat(name, dir_fd=parent))
+        return self._tree.identities.attributes(os.lstat(name, dir_fd=parent))
 
     def symlink(self, path: bytes, target: bytes) -> Attributes:
         """Create a symbolic link."""
@@ -156,10 +173,10 @@ class Session:
         parent, name = self._tree.parent(path, changes=True)
         os.symlink(target, name, dir_fd=parent)
         self._tree.link_created(target)
-        return Attributes.of(os.lstat(name, dir_fd=parent))
+        return self._tree.identities.attributes(os.lstat(name, dir_fd=parent))
 
-    def readlink(self, path: bytes) -> bytes:
-        """Return the target of a symbolic link."""
+    def readlink(self, path: bytes) -> Link:
+        """See `Tree.link_target`."""
         parent, name = self._tree.parent(path)
         return self._tree.link_target(path, os.readlink(name, dir_fd=parent))
 
@@ -169,7 +186,7 @@ class Session:
         source, name = self._tree.parent(old, changes=True)
         to, as_ = self._tree.parent(new, changes=True)
         os.link(name, as_, src_dir_fd=source, dst_dir_fd=to, follow_symlinks=False)
-        return Attributes.of(os.lstat(as_, dir_fd=to))
+        return self._tree.identities.attributes(os.lstat(as_, dir_fd=to))
 
     def rename(self, old: bytes, new: bytes) -> None:
         """Rename a file or directory, replacing the destination."""
@@ -199,16 +216,29 @@ class Session:
 
     # Open files. Reading is in sender.py.
 
-    def open(self, handle: int, path: bytes, flags: int, mode: int, inode: int | None) -> tuple[Attributes, bool]:
+    def open(self, handle: int, path: bytes, flags: int, mode: int, inode: int | None) -> tuple[Attributes, bytes]:
         """Open or create a file, and return what `refresh` does."""
         self._tree.refuse_roots(path)
         self.close(handle)
         file = self._open[handle] = self._files.open(path, _native(flags), mode & _FILE_MODES, inode)
         if flags & protocol.TRUNCATE and (inode is not None or os.fstat(file.fd).st_size):
             self._truncate(handle if flags & protocol.WRITE else path, 0)
-        return file.refresh()
+        file.is_written = bool(flags & protocol.TRUNCATE)
+        return self._files.refresh(file)
 
-    def peek(self, handle: int, path: bytes) -> tuple[Attributes, bool | None]:
+    def reopen(self, handle: int, original: int, flags: int) -> tuple[Attributes, bytes]:
+        """Open a deleted file through another handle, as a path in /dev/fd does."""
+        self.close(handle)
+        file = self._open[handle] = self._files.reopen(self.file(original), _native(flags))
+        if flags & protocol.TRUNCATE:
+            self._truncate(handle, 0)
+        return self._files.refresh(file)
+
+    def create(self, handle: int, path: bytes, mode: int) -> tuple[Attributes, bytes]:
+        """Like `open`, for a new file that the host has already begun to write."""
+        return self.open(handle, path, protocol.WRITE | protocol.CREATE | protocol.TRUNCATE, mode, None)
+
+    def peek(self, handle: int, path: bytes) -> tuple[Attributes, bytes | None]:
         """Open a file for reading. If that is impossible, return its status and None."""
         try:
             return self.open(handle, path, protocol.READ, 0, None)
@@ -216,11 +246,11 @@ class Session:
             self.close(handle)
             return self.stat(path), None
 
-    def refresh(self, handle: int) -> tuple[Attributes, bool]:
-        """Return the status of an open file, and whether its contents may be cached."""
-        return self.file(handle).refresh()
+    def refresh(self, handle: int) -> tuple[Attributes, bytes]:
+        """See `Files.refresh`."""
+        return self._files.refresh(self.file(handle))
 
-    def write(self, handle: int, offset: int, data: bytes) -> Attributes:
+    def write(self, handle: int, offset: int | None, data: bytes) -> Attributes:
         """Write or append."""
         file = self.file(handle)
         file.write(offset, data)
@@ -263,11 +293,15 @@ class Session:
 
     def flock(self, handle: int, kind: int) -> None:
         """Lock or unlock a whole file, without waiting."""
-        fcntl.flock(self.file(handle).fd, LOCK_OPERATIONS[kind] | fcntl.LOCK_NB)
+        self._files.flock(self.file(handle), self._node, handle, kind)
 
-    def lock(self, handle: int, owner: int, kind: int, start: int, end: int) -> bool:
+    def claim(self, handle: int) -> bool:
+        """See `Files.claim`."""
+        return self._files.claim(self.file(handle), self._node)
+
+    def lock(self, handle: int, owner: int, kind: int, start: int, end: int) -> None:
         """See `Files.lock`."""
-        return self._files.lock(self.file(handle), self._lock_of(handle, owner, kind, start, end))
+        self._files.lock(self.file(handle), self._lock_of(handle, owner, kind, start, end))
 
     def test_lock(self, handle: int, owner: int, kind: int, start: int, end: int) -> tuple[int, int, int] | None:
         """See `Files.conflict`."""

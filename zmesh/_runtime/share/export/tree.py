@@ -10,22 +10,32 @@ import os
 import stat
 from collections.abc import Iterable
 from time import monotonic
+from typing import NamedTuple
 
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE
-from zmesh._runtime.share.protocol import ExplainedError, error_of, is_below, shown
+from zmesh._runtime.share.export.identities import Identities
+from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, is_below, shown
 from zmesh._runtime.share.settings import Share, rules_of
 from zmesh._system import exports
 from zmesh.exceptions import ConfigError
 
 RULES_S = 1.0  # ignore files are read again after this time
-OWN_TARGETS_MAX = 10_000
+TARGETS_MAX = 10_000
 ENTERED_MAX = 16
 VISIBLE_MAX = 1000
 _NO_NAMES = frozenset((b"", b".", b".."))
 _IGNORE_FILE = IGNORE_FILES[0]
 _CHANGES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _WALK = exports.SEARCH | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+class Link(NamedTuple):
+    """A symbolic link. The further fields are set if it leaves the shared directories."""
+
+    target: bytes
+    refusal: str = ""  # why hosts cannot follow it
+    outside: Attributes | None = None  # of what it leads to, if that exists
 
 
 class Tree:
@@ -38,7 +48,12 @@ class Tree:
     def __init__(self, share: Share, secrets: Iterable[str]) -> None:
         self._share = share
         self._roots = {*map(os.fsencode, share.roots)}
-        self._own_targets: dict[bytes, None] = {}  # of the latest links that tasks have created
+        self.identities = Identities()
+        for root in share.roots:  # the first directory's disk keeps its inode numbers
+            with contextlib.suppress(OSError):
+                self.identities.mask_of(os.stat(root).st_dev)
+        # The targets of the latest links that leave, and whether a task had created one before any was read.
+        self._is_own_target: dict[bytes, bool] = {}
         self._withheld = {os.fsencode(os.path.realpath(path)): "it holds the keys of zmesh" for path in secrets}
         for path in share.installed:
             self._withheld[os.fsencode(path)] = "each host uses its own installed packages"
@@ -61,15 +76,9 @@ class Tree:
         self, path: bytes, *, changes: bool = False, is_directory: bool = False
     ) -> tuple[int, bytes, os.stat_result | None]:
         """Like `parent`, with the status of the path if it exists."""
-        root = self._root_of(path)
-        directory, _, name = path.rpartition(b"/")
-        if not _NO_NAMES.isdisjoint(path.split(b"/")[1:]):
-            raise error_of(errno.EINVAL)
+        fd, name = self._enter_parent(path)
         if changes and os.fsdecode(name).casefold() == _IGNORE_FILE:
             raise ExplainedError(errno.EACCES, f"Tasks on other hosts cannot change {shown(path)}")
-        if directory not in self._entered and len(directory) > len(root):  # a task often uses sibling directories
-            self._directory(root, directory.rpartition(b"/")[0])
-        fd = self._directory(root, directory)
         try:
             status = os.lstat(name, dir_fd=fd)
             is_directory = stat.S_ISDIR(status.st_mode)
@@ -78,6 +87,27 @@ class Tree:
         if status is not None or changes:
             self._check(path, status, is_directory, errno.EACCES if changes else errno.ENOENT)
         return fd, name, status
+
+    def _enter_parent(self, path: bytes) -> tuple[int, bytes]:
+        root = self._root_of(path)
+        directory, _, name = path.rpartition(b"/")
+        if not _NO_NAMES.isdisjoint(path.split(b"/")[1:]):
+            raise error_of(errno.EINVAL)
+        if directory not in self._entered and len(directory) > len(root):  # a task often uses sibling directories
+            self._directory(root, directory.rpartition(b"/")[0])
+        return self._directory(root, directory), name
+
+    def confirm(self, path: object, is_directory: object, inode: object) -> bytes:
+        """Return a path, unless the directory that it names, or else that holds it, is not the expected one."""
+        if not isinstance(path, bytes) or not isinstance(inode, int):
+            raise error_of(errno.EINVAL)
+        status = self.entry(path)[2] if is_directory else os.fstat(self._enter_parent(path)[0])
+        if status is None:
+            raise error_of(errno.ENOENT)
+        if self.identities.number_of(status) != inode:
+            raise error_of(errno.ESTALE)
+        self.identities.keep(inode)
+        return path
 
     def leave(self) -> None:
         """Walk each path anew from now on.
@@ -184,27 +214,35 @@ class Tree:
 
     def link_created(self, target: bytes) -> None:
         """Note that a task has created a link. If that leaves the shared directories, it means the host's own file."""
-        self._own_targets[target] = None
-        if len(self._own_targets) > OWN_TARGETS_MAX:
-            del self._own_targets[next(iter(self._own_targets))]
+        self._note_target(target, is_own=True)
 
-    def link_target(self, path: bytes, target: bytes) -> bytes:
-        """Return the target with which a symbolic link leads to the same file on other hosts."""
+    def _note_target(self, target: bytes, *, is_own: bool) -> bool:
+        """A copy of one of the program's links is not the task's own."""
+        is_own = self._is_own_target.setdefault(target, is_own)
+        if len(self._is_own_target) > TARGETS_MAX:
+            del self._is_own_target[next(iter(self._is_own_target))]
+        return is_own
+
+    def link_target(self, path: bytes, target: bytes) -> Link:
+        """Return a symbolic link with the target that leads to the same file on other hosts, if there is one."""
         joined = os.path.join(os.path.dirname(path), target)
         if self._share.contains(os.fsdecode(plain := os.path.normpath(joined))):
             aliased = map(os.fsencode, self._share.aliases.values())  # hosts have other directories above an alias
-            return plain if any(is_below(path, top) and not is_below(plain, top) for top in aliased) else target
+            return Link(plain if any(is_below(path, top) and not is_below(plain, top) for top in aliased) else target)
         real = os.path.realpath(joined)
         if self._share.contains(os.fsdecode(real)):
-            return real
+            return Link(real)
         is_interpreter = os.path.isfile(os.path.dirname(path) + b"/../pyvenv.cfg")  # each host has its own
-        if is_interpreter or target in self._own_targets or os.path.dirname(plain) == b"/dev":
-            return target
+        if is_interpreter or os.path.dirname(plain) == b"/dev" or self._note_target(target, is_own=False):
+            return Link(target)
         directory = real if os.path.isdir(real) else os.path.dirname(real)
         note = f"The link {shown(path)} leaves the shared directories. Add {shown(directory)} to {SHARE_VARIABLE}"
-        if not os.path.exists(joined):  # a task that ignores this, as `os.walk` does, gets the local result
-            raise ExplainedError(errno.ENOENT, f"{note} once {shown(real)} exists")
-        raise ExplainedError(errno.EACCES, f"{note}, or list the link in {_IGNORE_FILE}", fails_task=True)
+        try:
+            return Link(
+                target, f"{note}, or list the link in {_IGNORE_FILE}", self.identities.attributes(os.stat(joined))
+            )
+        except OSError:
+            return Link(target, f"{note} once {shown(real)} exists")
 
     def _root_of(self, path: bytes) -> bytes:
         for root in self._roots:

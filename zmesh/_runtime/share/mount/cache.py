@@ -1,15 +1,15 @@
 """The blocks of shared files on a host's disk, which all programs of one account use.
 
-Each block is a file that ends with a checksum, so a crash or a concurrent writer causes only a miss. The key selects
+Each block is a file that is sealed, so a crash or a concurrent writer causes only a miss. The name selects
 one of SHARDS directories, and each is limited separately, so no index is needed.
 """
 
 import contextlib
 import errno
 import os
-import zlib
 
-from zmesh._runtime.share.protocol import KEY_BYTES, ExplainedError
+from zmesh._runtime.share.protocol import ExplainedError
+from zmesh._runtime.share.sealing import KEY_BYTES
 from zmesh._runtime.share.settings import cache_directory
 
 BYTES_MAX = 10 << 30
@@ -29,42 +29,40 @@ class BlockCache:
         self._directory = cache_directory(root)
         self._shard_bytes = bytes_max // SHARDS
 
-    def _path(self, key: bytes) -> str:
-        return f"{self._directory}/{key[0]:02x}/{key.hex()}" if self._directory and len(key) == KEY_BYTES else ""
+    def _path(self, name: bytes) -> str:
+        return f"{self._directory}/{name[0]:02x}/{name.hex()}" if self._directory and len(name) == KEY_BYTES else ""
 
-    def __contains__(self, key: bytes) -> bool:
-        return os.access(self._path(key), os.F_OK)
+    def __contains__(self, name: bytes) -> bool:
+        return os.access(self._path(name), os.F_OK)
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, name: bytes) -> bytes | None:
         """Return a block, and mark it as recently used."""
-        with contextlib.suppress(OSError), open(self._path(key), "rb", 0) as file:
-            stored = file.readall()
-            if stored[-4:] == _checksum(key, data := stored[:-4]):
-                os.utime(file.fileno())
-                return data
+        with contextlib.suppress(OSError), open(self._path(name), "rb", 0) as file:
+            os.utime(file.fileno())
+            return file.readall()
         return None
 
-    def put(self, key: bytes, data: bytes) -> None:
+    def put(self, name: bytes, data: bytes) -> None:
         """Store a block if there is room."""
         with contextlib.suppress(OSError):
             try:
-                self._store(key, data)
+                self._store(name, data)
             except FileNotFoundError:
                 self._directory = cache_directory(self._root)
-                os.mkdir(os.path.dirname(self._path(key)), 0o700)
-                self._store(key, data)
+                os.mkdir(os.path.dirname(self._path(name)), 0o700)
+                self._store(name, data)
 
-    def _store(self, key: bytes, data: bytes) -> None:
-        path = self._path(key)
+    def _store(self, name: bytes, data: bytes) -> None:
+        path = self._path(name)
         shard, _, _ = path.rpartition("/")
         space = os.statvfs(shard)
         if space.f_bavail * space.f_frsize >= FREE_BYTES_MIN:
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             try:
-                os.write(fd, data + _checksum(key, data))
+                os.write(fd, data)
             finally:
                 os.close(fd)
-        if int.from_bytes(key[1:]) % self._shard_bytes < _TRIMS * (len(data) + _PAGE_BYTES):
+        if int.from_bytes(name[1:]) % self._shard_bytes < _TRIMS * (len(data) + _PAGE_BYTES):
             self._trim(shard)
 
     def _trim(self, shard: str) -> None:
@@ -79,10 +77,6 @@ class BlockCache:
     def new_twin(self) -> "TwinFile":
         """Return an empty twin."""
         return TwinFile(cache_directory(self._root))
-
-
-def _checksum(key: bytes, data: bytes) -> bytes:
-    return zlib.crc32(data, zlib.crc32(key)).to_bytes(4)
 
 
 class TwinFile:

@@ -2,24 +2,32 @@
 
 A notification blocks, even against SIGKILL, until the kernel has locked a file's pages, whose holders may be waiting
 for replies. It also keeps the connection open. If the agent sent it and died, both would wait for ever. So a helper
-sends it, over a descriptor of its own, and fails all further requests once the node has killed the workers.
+sends it, over a descriptor of its own, and fails all further requests once the node has killed the workers. The helper
+also inspects processes, which can block for the same reason. Each of its jobs has a thread, so none waits for another.
 """
 
 import contextlib
 import errno
+import itertools
 import os
 import select
 import socket
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgpack
 
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Future
-from zmesh._system import mounts
+from zmesh._system import exports, mounts
 
 READS_MAX = 64  # requests that are handled before the event loop turns to other things
+JOBS_MAX = 128  # that the helper is given at a time
+LIBRARIES_MAX = 5000  # that are named in a reply
+_MESSAGE_BYTES_MAX = 64 << 10
 _DRAIN_POLL_S = 0.02
 
 
@@ -32,7 +40,7 @@ class Device:
         cleanup: What must wait for that. The helper takes it over.
 
     Attributes:
-        helper: A socket that is readable when `finish_notification` has work to do.
+        helper: A socket that is readable when `finish_job` has work to do.
     """
 
     worker_of = staticmethod(mounts.mark_of)
@@ -43,8 +51,10 @@ class Device:
         os.set_blocking(fd, False)
         os.set_blocking(helper_fd, False)
         self._buffer = memoryview(bytearray(fuse.REQUEST_BYTES_MAX))
-        self._dropping: deque[tuple[int, Future]] = deque()  # the helper is working on the first
-        self.helper, agent = socket.socketpair()
+        self._numbers = itertools.count()
+        self._jobs: dict[int, Future] = {}
+        self._unsent: deque[bytes] = deque()
+        self.helper, agent = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork() == 0:
             try:
                 for unused in (0, fd, self.helper.detach()):  # 0 is the channel, whose end tells of the agent's death
@@ -80,33 +90,74 @@ class Device:
 
     def drop_pages(self, node: int) -> Future:
         """Start to drop the pages of a file."""
-        self._dropping.append((node, done := Future()))
-        if len(self._dropping) == 1:
-            self.helper.send(fuse.drop_pages(node))
+        return self._start_job("notify", fuse.drop_pages(node))
+
+    def store_pages(self, node: int, data: bytes, offset: int) -> Future:
+        """See `host.Kernel`."""
+        return self._start_job("notify", fuse.store_pages(node, data, offset))
+
+    def maps_for_writing(self, thread: int, inode: int, name: bytes) -> Future:
+        """See `host.Kernel`."""
+        return self._start_job("maps_for_writing", thread, inode, name)
+
+    def libraries_of(self, thread: int) -> Future:
+        """See `host.Kernel`."""
+        return self._start_job("libraries_of", thread)
+
+    def is_reading_link(self, thread: int) -> Future:
+        """See `host.Kernel`."""
+        return self._start_job("is_reading_link", thread)
+
+    def _start_job(self, name: str, *arguments: Any) -> Future:
+        number = next(self._numbers)
+        self._jobs[number] = done = Future()
+        message = msgpack.packb([number, name, *arguments])
+        if len(self._jobs) > JOBS_MAX:
+            self._unsent.append(message)
+        else:
+            self.helper.send(message)
         return done
 
-    def finish_notification(self) -> None:
-        """Resolve the oldest future of `drop_pages`."""
-        if not self.helper.recv(1):
+    def finish_job(self) -> None:
+        """Resolve the future of a job that the helper has done."""
+        if not (message := self.helper.recv(_MESSAGE_BYTES_MAX)):
             sys.exit()
-        _, done = self._dropping.popleft()
-        if self._dropping:
-            self.helper.send(fuse.drop_pages(self._dropping[0][0]))
-        done.resolve()
+        number, result = msgpack.unpackb(message)
+        if self._unsent:
+            self.helper.send(self._unsent.popleft())
+        self._jobs.pop(number).resolve(result)
 
     def _help(self, agent: socket.socket, keeper: socket.socket) -> None:
-        def notify() -> None:
-            with contextlib.suppress(OSError), agent:
-                while message := agent.recv(4096):
-                    self.reply(message)
-                    agent.send(b".")
+        jobs: dict[str, Callable[..., object]] = {
+            "notify": self.reply,
+            "maps_for_writing": exports.maps_for_writing,
+            "libraries_of": _libraries_of,
+            "is_reading_link": mounts.is_reading_link,
+        }
+        spare = threading.Semaphore(0)  # counts the threads that wait for a job, but for one
 
-        thread = threading.Thread(target=notify)
-        thread.start()
+        def work() -> None:
+            try:
+                while message := agent.recv(_MESSAGE_BYTES_MAX):
+                    if not spare.acquire(blocking=False):
+                        threading.Thread(target=work).start()
+                    number, name, *arguments = msgpack.unpackb(message)
+                    result = jobs[name](*arguments)
+                    spare.release()
+                    agent.send(msgpack.packb([number, result]))
+            except (OSError, RuntimeError):  # the agent then exits, if it has not
+                with contextlib.suppress(OSError):
+                    agent.shutdown(socket.SHUT_RDWR)
+
+        threading.Thread(target=work).start()
         with contextlib.suppress(ConnectionError):
             keeper.recv(1)
-        while thread.is_alive():
+        while threading.active_count() > 1:
             select.select([self.fd], [], [], _DRAIN_POLL_S)
             for request in self.requests():
                 with contextlib.suppress(OSError):  # it needs no reply
                     self.reply(fuse.reply(request.number, error=errno.ENOTCONN))
+
+
+def _libraries_of(thread: int) -> list[int]:
+    return [*{inode for permissions, inode, _ in exports.mappings_of(thread) if b"x" in permissions}][:LIBRARIES_MAX]

@@ -2,7 +2,7 @@
 
 import errno
 import struct
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from zmesh._runtime.share.mount import fuse
@@ -10,13 +10,16 @@ from zmesh._runtime.share.mount.callers import Callers
 from zmesh._runtime.share.mount.calls import Calls, start
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.host import Kernel
+from zmesh._runtime.share.mount.host import Kernel, Supervisor
+from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
-from zmesh._runtime.share.mount.nodes import Node, Nodes
+from zmesh._runtime.share.mount.nodes import Nodes
+from zmesh._runtime.share.mount.records import Node
 from zmesh._runtime.share.protocol import ExplainedError
 
 DEATH_CHECK_S = 0.25
 _ADD_NAMES = (fuse.CREATE, fuse.MKDIR, fuse.SYMLINK, fuse.LINK, fuse.RENAME)
+_EXAMINE = (fuse.GETATTR, fuse.ACCESS, fuse.STATFS)
 _GIVE_HANDLES = (fuse.OPEN, fuse.CREATE)
 
 Handler = Callable[[Node, Request], Coroutine[Any, Any, bytes | None]]
@@ -25,9 +28,22 @@ Handler = Callable[[Node, Request], Coroutine[Any, Any, bytes | None]]
 class FileSystem:
     """One mount."""
 
-    def __init__(self, calls: Calls, kernel: Kernel, nodes: Nodes, names: Names, files: Files) -> None:
+    def __init__(
+        self,
+        calls: Calls,
+        kernel: Kernel,
+        supervisor: Supervisor,
+        *,
+        nodes: Nodes,
+        names: Names,
+        files: Files,
+        locks: Locks,
+    ) -> None:
         self._calls = calls
         self._kernel = kernel
+        self._supervisor = supervisor
+        self._reported: set[int] = set()  # the workers that the node knows to be waiting
+        files.workers.waiting = lambda: self._workers_of(self._waiting.values())
         self._nodes = nodes
         self._files = files
         self._waiting: dict[int, Request] = {}
@@ -58,9 +74,9 @@ class FileSystem:
             fuse.FLUSH: files.flush,
             fuse.FSYNC: files.fsync,
             fuse.RELEASE: files.release,
-            fuse.GETLK: files.getlk,
-            fuse.SETLK: files.setlk,
-            fuse.SETLKW: files.setlkw,
+            fuse.GETLK: locks.getlk,
+            fuse.SETLK: locks.setlk,
+            fuse.SETLKW: locks.setlkw,
         }
 
     def handle(self, request: Request) -> None:
@@ -83,7 +99,7 @@ class FileSystem:
             if (interrupted := self._waiting.get(request.fields("=Q")[0])) is not None:
                 interrupted.is_interrupted = True
         elif opcode == fuse.INIT:
-            self._kernel.reply(fuse.reply(request.number, fuse.init_body(*request.fields("=8xII"))))
+            self._kernel.reply(fuse.reply(request.number, fuse.init_body(request)))
         else:
             self._kernel.reply(fuse.reply(request.number, error=errno.ENOTTY if opcode == fuse.IOCTL else errno.ENOSYS))
 
@@ -91,12 +107,17 @@ class FileSystem:
         body, number = b"", 0
         try:
             node = self._nodes[request.node]
+            if node.refusal is not None and request.opcode not in _EXAMINE:
+                raise node.refusal.with_traceback(None)
             body = await self._handlers[request.opcode](node, request) or b""
             self._nodes.created += request.opcode in _ADD_NAMES
         except OSError as error:
             number = error.errno or errno.EIO
             if isinstance(error, ExplainedError):
                 self._files.workers.of(request.thread).note(error)
+        except KeyError:  # its process was killed while it waited, and the handle has been closed
+            if request.number in self._waiting:
+                raise
         if self._waiting.pop(request.number, None) is not None:
             self._kernel.reply(fuse.reply(request.number, body, number))
             if request.has_waited and self._callers.release(request.thread, request.opcode, self._calls.now):
@@ -106,15 +127,27 @@ class FileSystem:
 
     def _watch_for_deaths(self) -> None:
         """Not even SIGKILL ends a wait for a reply. Other signals must not: no program expects EINTR from a disk."""
-        if self._waiting and not self._timer:
+        if (self._waiting or self._reported) and not self._timer:
             numbers = list(self._waiting)
             self._timer = self._calls.timers.set(self._calls.now + DEATH_CHECK_S, lambda now: self._release(numbers))
 
     def _release(self, numbers: list[int]) -> None:
         self._timer = 0
-        for request in filter(None, map(self._waiting.get, numbers)):
+        requests = [*filter(None, map(self._waiting.get, numbers))]
+        if (workers := self._workers_of(requests)) != self._reported:
+            self._reported = workers
+            self._supervisor.set_waiting(workers)
+        for request in requests:
             if request.thread and self._kernel.is_dying(request.thread):
                 del self._waiting[request.number]
                 request.is_interrupted = True
                 self._kernel.reply(fuse.reply(request.number, error=errno.EINTR))
         self._watch_for_deaths()
+
+    def _workers_of(self, requests: Iterable[Request]) -> set[int]:
+        """Return the workers that wait for the export in these requests, rather than for a lock or for themselves."""
+        return {
+            self._kernel.worker_of(request.thread)
+            for request in requests
+            if request.opcode != fuse.SETLKW and not self._files.is_drain(request)
+        }

@@ -20,11 +20,14 @@ SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_HANDLE, ATIME_NO
 )
 DIRECT_IO, KEEP_CACHE = 1, 2  # in the reply to OPEN
 FROM_MAPPING = 1  # in the flags of WRITE
+FOR_CALLER = 2  # in the flags of READ: the data bypasses the page cache
 IS_FLOCK = 1  # in the flags of SETLK
 
 _ASYNC_READ, _POSIX_LOCKS, _ATOMIC_O_TRUNC, _BIG_WRITES = 1 << 0, 1 << 1, 1 << 3, 1 << 5
 _FLOCK_LOCKS, _PARALLEL_DIROPS, _MAX_PAGES = 1 << 10, 1 << 18, 1 << 22
 _FEATURES = _ASYNC_READ | _POSIX_LOCKS | _ATOMIC_O_TRUNC | _BIG_WRITES | _FLOCK_LOCKS | _PARALLEL_DIROPS | _MAX_PAGES
+_HAS_MORE_FEATURES = 1 << 30
+_DIRECT_IO_ALLOW_MMAP = 1 << 4  # among those; since Linux 6.6
 _BACKGROUND_MAX = 1024  # the kernel may lower this for an ordinary account
 _INVALIDATE_INODE, _STORE = 2, 4
 _REQUEST, _REPLY = struct.Struct("=4xIQQ8xI4x"), struct.Struct("=IiQ")
@@ -64,14 +67,17 @@ def reply(number: int, body: bytes = b"", error: int = 0) -> bytes:
     return _REPLY.pack(_REPLY.size + len(body), -error, number) + body
 
 
-def init_body(readahead_bytes: int, offered: int) -> bytes:
+def init_body(request: Request) -> bytes:
     """Encode `fuse_init_out`."""
+    readahead_bytes, offered = request.fields("=8xII")
+    more = request.fields("=16xI")[0] & _DIRECT_IO_ALLOW_MMAP if offered & _HAS_MORE_FEATURES else 0
     limits = _BACKGROUND_MAX, _BACKGROUND_MAX, WRITE_BYTES_MAX, 1, WRITE_BYTES_MAX // 4096
-    return struct.pack("=4I2H2IH34x", 7, 28, readahead_bytes, offered & _FEATURES, *limits)
+    features = offered & (_FEATURES | _HAS_MORE_FEATURES)
+    return struct.pack("=4I2H2IH2xI28x", 7, 28, readahead_bytes, features, *limits, more)
 
 
 def _attributes(of: Attributes, owner: tuple[int, int]) -> bytes:
-    _, inode, mode, links, size, accessed, modified, changed = of
+    inode, mode, links, size, accessed, modified, changed = of
     seconds = _SECONDS.pack(inode, size, (size + 511) // 512, accessed // _NS, modified // _NS, changed // _NS)
     return seconds + _REST.pack(accessed % _NS, modified % _NS, changed % _NS, mode, links, *owner, BLOCK_BYTES)
 
@@ -108,9 +114,9 @@ def drop_pages(node: int) -> bytes:
     return reply(0, struct.pack("=Q16x", node), -_INVALIDATE_INODE)
 
 
-def store_pages(node: int, data: bytes) -> bytes:
-    """Encode the notification that puts a file's contents into the page cache. It blocks while the file is read."""
-    return reply(0, struct.pack("=Q8xI4x", node, len(data)) + data, -_STORE)
+def store_pages(node: int, data: bytes, offset: int = 0) -> bytes:
+    """Encode the notification that puts data into the page cache. It blocks while the file is read."""
+    return reply(0, struct.pack("=QQI4x", node, offset, len(data)) + data, -_STORE)
 
 
 def drop_attributes(node: int) -> bytes:

@@ -22,14 +22,14 @@ class Twin(Protocol):
 
 
 class Cache(Protocol):
-    """The blocks on this host's disk. No method fails."""
+    """The sealed blocks on this host's disk. No method fails."""
 
-    def __contains__(self, key: bytes) -> bool: ...
+    def __contains__(self, name: bytes) -> bool: ...
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, name: bytes) -> bytes | None:
         """Return a block, or None."""
 
-    def put(self, key: bytes, data: bytes) -> None:
+    def put(self, name: bytes, data: bytes) -> None:
         """Store a block if there is room."""
 
     def new_twin(self) -> Twin:
@@ -45,8 +45,36 @@ class Kernel(Protocol):
     def drop_pages(self, node: int) -> Future:
         """Write back a file's changed pages, and remove all from the page cache."""
 
+    def store_pages(self, node: int, data: bytes, offset: int) -> Future:
+        """Put a few bytes into the page cache. If they are beyond the size that the kernel assumes, that grows."""
+
     def worker_of(self, thread: int) -> int:
         """Identify the worker to which a thread belongs, or which has started its process."""
 
     def is_dying(self, thread: int) -> bool:
         """Return whether a thread has been killed."""
+
+    def maps_for_writing(self, thread: int, inode: int, name: bytes) -> Future:
+        """Find out whether a thread's process has a shared, writable mapping of a file."""
+
+    def libraries_of(self, thread: int) -> Future:
+        """Find the inodes of the files whose code a thread's process has mapped."""
+
+    def is_reading_link(self, thread: int) -> Future:
+        """Find out whether a thread waits in `readlink`, rather than to follow a link. None means unknown."""
+
+
+class Supervisor(Protocol):
+    """This host's node. A future is done once the node has acted."""
+
+    def changes_input(self, pid: int, path: str) -> Future:
+        """Report that a worker's task is about to change a file that it reads."""
+
+    def writes_lost(self, problem: str) -> None:
+        """Fail the program, since no task is left that could."""
+
+    def explain_death(self, pid: int, detail: str) -> Future:
+        """Give the reason for which a worker may be about to die."""
+
+    def set_waiting(self, pids: set[int]) -> None:
+        """Report which workers have been waiting for the export for a while."""

@@ -12,11 +12,14 @@ from zmesh._runtime.share.mount.calls import Calls
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
 from zmesh._runtime.share.mount.host import Kernel
-from zmesh._runtime.share.mount.nodes import Node, Nodes, is_same
+from zmesh._runtime.share.mount.inputs import Inputs
+from zmesh._runtime.share.mount.nodes import Nodes
+from zmesh._runtime.share.mount.order import Ordering
+from zmesh._runtime.share.mount.records import Node
 from zmesh._runtime.share.protocol import END, NOW, Attributes, ExplainedError, error_of, is_below, shown
 
 # The kernel looks up the name of a file at each use, so these two lifetimes concern only open files and the directories
-# on the way to a file. Requests carry whole paths, so the export notices if such a directory has gone.
+# on the way to a file. Requests carry paths and inodes, so the export notices if such a directory has gone.
 ATTRIBUTES_S = 1
 DIRECTORY_NAME_S = 1
 _FOREVER_S = 1 << 30
@@ -34,6 +37,7 @@ class Names:
 
     Args:
         owner: The user and group that appear to own all files.
+        mount_point: Where this host has mounted the whole file system.
         moved: Where this host has mounted each shared directory, if not at its own path.
     """
 
@@ -41,18 +45,32 @@ class Names:
         self,
         calls: Calls,
         kernel: Kernel,
+        *,
         nodes: Nodes,
         files: Files,
+        order: Ordering,
+        inputs: Inputs,
         owner: tuple[int, int],
+        mount_point: bytes,
         moved: dict[bytes, bytes],
     ) -> None:
         self._calls = calls
         self._kernel = kernel
         self._nodes = nodes
         self._files = files
+        self._order = order
+        self._inputs = inputs
         self._owner = owner
+        self._mount_point = mount_point
         self._moved = moved
         self._listings: dict[int, _Listing] = {}
+
+    async def _admit(self, request: Request, *changed: Node | None) -> int:
+        """Prepare a change, which may affect the contents or names of some nodes; see `Ordering.admit`."""
+        worker = self._files.workers.of(request.thread)
+        for node in filter(None, changed):
+            await self._inputs.changing(worker, node, request.thread)
+        return await self._order.admit(worker, self._nodes[request.node])
 
     def _created(self, parent: Node, name: bytes, fields: list[int]) -> bytes:
         return self._entry(self._nodes.found(parent, name, Attributes(*fields), self._calls.now, is_new=True))
@@ -61,7 +79,7 @@ class Names:
         return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.attributes, self._owner)
 
     def _adopt(self, node: Node, fields: list[int]) -> None:
-        if not is_same(node.attributes, attributes := Attributes(*fields)):
+        if not node.is_at(attributes := Attributes(*fields)):
             raise error_of(errno.ESTALE)  # which makes the kernel look the path up again
         node.update(attributes, self._calls.now)
 
@@ -73,7 +91,7 @@ class Names:
         if not parent.is_exported:
             raise _not_shared(errno.ENOENT, parent.path(name))
         node = await self._files.look_up(parent, name, request.thread)
-        if node.is_directory or node.handles:
+        if node.is_directory or node.files or not node.attributes.inode:
             return self._entry(node)
         node.revoke = self._revoke
         return fuse.entry_body(node.number, 0, node.attributes, self._owner, ATTRIBUTES_S)
@@ -101,8 +119,12 @@ class Names:
             fuse.SET_ATIME: NOW if valid & fuse.ATIME_NOW else max(-END, min(atime * 10**9 + atime_ns, END)),
             fuse.SET_MTIME: NOW if valid & fuse.MTIME_NOW else max(-END, min(mtime * 10**9 + mtime_ns, END)),
         }
-        target = handle if valid & fuse.SET_HANDLE else node.path() if valid & fuse.SET_SIZE else _target(node)
-        self._adopt(node, await self._calls.call("change", target, *(values[b] if valid & b else None for b in values)))
+        sequence = await self._admit(request, node if valid & fuse.SET_SIZE else None)
+        target = handle if valid & fuse.SET_HANDLE else node.place() if valid & fuse.SET_SIZE else _target(node)
+        changes = [value if valid & bit else None for bit, value in values.items()]
+        attributes = Attributes(*await self._calls.call("change", sequence, target, *changes))
+        if node.is_at(attributes):  # or the path has just been given to another file, which was changed
+            node.update(attributes, self._calls.now)
         if valid & fuse.SET_SIZE and node.twin is not None:
             node.twin.truncate(size)
         return fuse.attributes_body(node.attributes, self._owner)
@@ -110,33 +132,51 @@ class Names:
     async def access(self, node: Node, request: Request) -> None:
         """Check permissions."""
         if node.is_exported:
-            await self._calls.call("access", node.path(), *request.fields("=I"))
+            await self._calls.call("access", node.place(), *request.fields("=I"))
 
     async def statfs(self, node: Node, request: Request) -> bytes:
         """Return the size and free space of the disk."""
         directory = node if node.is_directory or node.parent is None else node.parent
-        space = await self._calls.call("space", directory.path()) if node.is_exported else (4096, 0, 0, 0, 0, 0)
+        space = await self._calls.call("space", directory.place()) if node.is_exported else (4096, 0, 0, 0, 0, 0)
         return fuse.space_body(*space)
 
     async def readlink(self, node: Node, request: Request) -> bytes:
-        """Return the target of a symbolic link."""
-        return _translate(await self._calls.call("readlink", node.path()), self._moved)
+        """Return the target of a symbolic link. One that leaves the shared directories is followed to a stand-in."""
+        target, note, outside = await self._calls.call("readlink", node.place())
+        if not note:
+            return _translate(target, self._moved)
+        is_reading = await self._kernel.is_reading_link(request.thread)
+        if is_reading:
+            return bytes(target)
+        if outside is None:  # a task that ignores this gets the local result
+            raise ExplainedError(errno.ENOENT, note)
+        refusal = ExplainedError(errno.EACCES, note, fails_task=True)
+        if is_reading is None:  # a copy of the link must not lead to the stand-in
+            raise refusal
+        return self._mount_point + self._nodes.stand_in(Attributes(*outside), refusal).path()
 
     async def symlink(self, parent: Node, request: Request) -> bytes:
         """Create a symbolic link."""
         name, target = request.names()
         target = _translate(target, {here: there for there, here in self._moved.items()})
-        return self._created(parent, name, await self._calls.call("symlink", parent.path(name), target))
+        return self._created(
+            parent, name, await self._calls.call("symlink", await self._admit(request), parent.place(name), target)
+        )
 
     async def mkdir(self, parent: Node, request: Request) -> bytes:
         """Create a directory."""
         (mode,), (name,) = request.fields("=I"), request.names(8)
-        return self._created(parent, name, await self._calls.call("mkdir", parent.path(name), mode))
+        return self._created(
+            parent, name, await self._calls.call("mkdir", await self._admit(request), parent.place(name), mode)
+        )
 
     async def link(self, parent: Node, request: Request) -> bytes:
         """Create a hard link."""
         old, (name,) = self._nodes[request.fields("=Q")[0]], request.names(8)
-        return self._created(parent, name, await self._calls.call("link", old.path(), parent.path(name)))
+        fields = await self._calls.call("link", await self._admit(request), old.place(), parent.place(name))
+        if old.is_at(Attributes(*fields)):
+            old.update(Attributes(*fields), self._calls.now)
+        return self._created(parent, name, fields)
 
     async def create(self, parent: Node, request: Request) -> bytes:
         """Create and open a file."""
@@ -148,7 +188,9 @@ class Names:
         """Create an empty file, a pipe or a socket."""
         (mode,), (name,) = request.fields("=I"), request.names(16)
         if not stat.S_ISREG(mode):
-            return self._created(parent, name, await self._calls.call("mknod", parent.path(name), mode))
+            return self._created(
+                parent, name, await self._calls.call("mknod", await self._admit(request), parent.place(name), mode)
+            )
         node, opened = await self._files.create(parent, name, os.O_WRONLY | os.O_EXCL, mode, request)
         self._files.close(node, *struct.unpack_from("=Q", opened))
         return fuse.entry_body(node.number, 0, node.attributes, self._owner)
@@ -156,13 +198,17 @@ class Names:
     async def remove(self, parent: Node, request: Request) -> None:
         """Handle UNLINK and RMDIR."""
         (name,) = request.names()
-        await self._calls.call("remove", _movable(parent, name), request.opcode == fuse.RMDIR)
+        node, worker = parent.children.get(name), self._files.workers.of(request.thread)
+        is_cleanup = node is not None and node.is_damaged and node.creator is worker.task  # of what it failed to write
+        sequence = 0 if is_cleanup else await self._admit(request, node)
+        await self._calls.call("remove", sequence, _movable(parent, name), request.opcode == fuse.RMDIR)
         self._nodes.detach(parent, name)
 
     async def rename(self, parent: Node, request: Request) -> None:
         """Rename a file or directory."""
         new_parent, (old, new) = self._nodes[request.fields("=Q")[0]], request.names(8)
-        await self._calls.call("rename", _movable(parent, old), _movable(new_parent, new))
+        sequence = await self._admit(request, parent.children.get(old), new_parent.children.get(new))
+        await self._calls.call("rename", sequence, _movable(parent, old), _movable(new_parent, new))
         self._nodes.detach(new_parent, new)
         if (node := self._nodes.detach(parent, old)) is not None:
             node.parent, node.name, new_parent.children[new] = new_parent, new, node
@@ -170,8 +216,8 @@ class Names:
     async def opendir(self, node: Node, request: Request) -> bytes:
         """Open a directory. It is listed only when it is read."""
         if node.is_exported:
-            status = self._calls.call("stat", node.path())
-            permission = self._calls.call("access", node.path(), os.R_OK)
+            status = self._calls.call("stat", node.place())
+            permission = self._calls.call("access", node.place(), os.R_OK)
             self._adopt(node, await status)
             await permission
         return fuse.open_body(next(self._files.handles))
@@ -185,7 +231,9 @@ class Names:
         if listing is None or not position or position < listing.start:
             listing = self._listings[handle] = _Listing()
         while position >= (end := listing.start + len(listing.entries)) and not listing.is_last:
-            listing.entries, listing.is_last = await self._calls.call("entries", handle, node.path(), end == 0)
+            listing.entries, listing.is_last = await self._calls.call(
+                "entries", handle, b"" if end else node.place(), end == 0
+            )
             listing.start = end
         body = bytearray()
         for index in range(position, end):
@@ -197,7 +245,7 @@ class Names:
 
     async def fsyncdir(self, node: Node, request: Request) -> None:
         """Write a directory to the disk of the program's machine."""
-        await self._calls.call("fsync", node.path())
+        await self._calls.call("fsync", node.place())
 
     async def releasedir(self, node: Node, request: Request) -> None:
         """Close a directory."""
@@ -206,15 +254,15 @@ class Names:
             self._calls.notify("close", handle)
 
 
-def _target(node: Node) -> int | bytes:
+def _target(node: Node) -> object:
     """An open file may have lost its name."""
-    return node.handles[0] if node.handles else node.path()
+    return next(iter(node.files)) if node.files else node.place()
 
 
-def _movable(parent: Node, name: bytes) -> bytes:
+def _movable(parent: Node, name: bytes) -> object:
     if name in parent.children and parent.children[name].is_fixed:
         raise error_of(errno.EBUSY)
-    return parent.path(name)
+    return parent.place(name)
 
 
 def _translate(path: bytes, moved: dict[bytes, bytes]) -> bytes:

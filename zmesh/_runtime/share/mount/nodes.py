@@ -3,71 +3,17 @@
 import errno
 import itertools
 import stat
-from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections import OrderedDict, deque
+from collections.abc import Iterable
 from math import inf
 
-from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.share.mount import fuse
-from zmesh._runtime.share.mount.calls import Future
-from zmesh._runtime.share.mount.host import Twin
-from zmesh._runtime.share.protocol import Attributes, error_of
+from zmesh._runtime.share.mount.records import Node
+from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of
 
 FILES_MAX = 10_000  # beyond this number, the files that were looked up longest ago are forgotten
+STAND_INS_MAX = 1000
 STATUS_FILE = b".zmesh-status"  # in the root of the mount; see workers.py
-
-
-@dataclass(slots=True, eq=False)
-class Node:
-    """A file is identified by its path and inode, and a directory by its path alone."""
-
-    number: int
-    parent: "Node | None"
-    name: bytes
-    attributes: Attributes
-    is_fixed: bool = False  # it carries a mount, or leads to one, so the kernel must never lose it
-    is_exported: bool = True  # false above the shared directories
-    checked_s: float = -inf  # when the export last reported the attributes
-    is_being_read: bool = False  # a directory whose files are opened for reading as soon as they are looked up
-    is_being_filled: bool = False  # a directory in which this host has created a file
-    creatable: bytes = b""  # in such a directory, the name that was looked up last, if a file may get it
-    lookups: int = 0  # the kernel's references
-    children: dict[bytes, "Node"] = field(default_factory=dict)
-    handles: list[int] = field(default_factory=list)
-    contents: object = field(
-        default_factory=object
-    )  # the version and path if the file is settled, or else a unique token
-    paged: object = None  # the contents of which the kernel is known to have no outdated page
-    is_outdated: bool = False  # whether the next read must ask the export for the current version
-    refreshing: Future | None = None  # the latest such request
-    creation: Future | None = None  # the export's reply, while it is outstanding or if it is an error
-    writes: int = 0  # how many have been sent
-    confirmed_writes: int = 0
-    revoke: Callable[[int], None] | None = None  # makes the kernel forget the attributes, if it may keep them
-    twin: Twin | None = None
-
-    @property
-    def is_directory(self) -> bool:
-        """Whether this is a directory."""
-        return stat.S_ISDIR(self.attributes.mode)
-
-    def path(self, *below: bytes) -> bytes:
-        """Return the path on the program's machine, followed by further names."""
-        names, node = [*below], self
-        while node.parent is not None:
-            names.insert(0, node.name)
-            node = node.parent
-        return b"/" + b"/".join(names)
-
-    def update(self, attributes: Attributes, now: float) -> None:
-        """Adopt what the export has reported."""
-        if attributes != self.attributes:
-            if attributes.version != self.attributes.version:
-                self.contents = object()
-            if self.revoke is not None:
-                self.revoke(self.number)
-                self.revoke = None
-        self.attributes, self.checked_s = attributes, now
 
 
 class Nodes:
@@ -83,6 +29,7 @@ class Nodes:
         self._numbers = itertools.count(fuse.ROOT)
         self._by_number: dict[int, Node] = {}
         self._recent_files: OrderedDict[Node, None] = OrderedDict()
+        self._stand_ins: deque[Node] = deque()
         self._root = self._add_fixed(None, b"", stat.S_IFDIR | 0o555)
         self.status = self._add_fixed(self._root, STATUS_FILE, stat.S_IFREG | 0o400)
         for root in roots:
@@ -103,7 +50,7 @@ class Nodes:
         return node
 
     def _add_fixed(self, parent: Node | None, name: bytes, mode: int) -> Node:
-        node = self._add(parent, name, Attributes(0, len(self._by_number) + 1, mode, 1, 0, 0, 0, 0))
+        node = self._add(parent, name, Attributes(len(self._by_number) + 1, mode, 1, 0, 0, 0, 0))
         node.is_fixed, node.is_exported = True, parent is not None and parent.is_exported
         return node
 
@@ -116,7 +63,7 @@ class Nodes:
     def found(self, parent: Node, name: bytes, attributes: Attributes, now: float, *, is_new: bool = False) -> Node:
         """Return the node for an entry that the kernel is about to be given."""
         node = parent.children.get(name)
-        if node is None or is_new or not is_same(node.attributes, attributes):
+        if node is None or is_new or not node.is_at(attributes):
             node = self._add(parent, name, attributes)
         node.update(attributes, now)
         node.lookups += 1
@@ -125,8 +72,19 @@ class Nodes:
             self._recent_files.move_to_end(node)
             if len(self._recent_files) > FILES_MAX:
                 oldest, _ = self._recent_files.popitem(last=False)
-                if not oldest.handles:
+                if not oldest.files:
                     self.forget(oldest.number, oldest.lookups)
+        return node
+
+    def stand_in(self, attributes: Attributes, refusal: ExplainedError) -> Node:
+        """Return a node with the attributes of something that is not shared, which cannot be used in any other way."""
+        name = b".zmesh-outside-%d-%o" % (attributes.inode, stat.S_IFMT(attributes.mode))
+        if (node := self._root.children.get(name)) is None:
+            self._stand_ins.append(node := self._add_fixed(self._root, name, attributes.mode))
+            if len(self._stand_ins) > STAND_INS_MAX:
+                oldest = self._stand_ins.popleft()
+                del self._by_number[oldest.number], self._root.children[oldest.name]
+        node.attributes, node.refusal = attributes, refusal
         return node
 
     def forget(self, number: int, lookups: int) -> None:
@@ -147,9 +105,3 @@ class Nodes:
         if node is not None:
             node.checked_s = -inf
         return node
-
-
-def is_same(old: Attributes, new: Attributes) -> bool:
-    """Return whether two attributes that were found at one path belong to one node."""
-    is_same_inode = (old.device, old.inode) == (new.device, new.inode)
-    return stat.S_IFMT(old.mode) == stat.S_IFMT(new.mode) and (is_same_inode or stat.S_ISDIR(new.mode))

@@ -1,54 +1,43 @@
-"""What must happen before a worker may report a result.
+"""What must happen before a worker may begin a task, report a result, or be killed at exit.
 
-After each task, a worker reads the status file. The read returns once the worker's writes and unlocks have reached the
-export. It gives the errors that the kernel could not explain, or that the task may have ignored. A worker that
-keeps mappings also reads it before each task, since it cannot open those files again.
+A worker asks for these by reading the status file, at the offsets of `settings.Status`. After a task, the read returns
+once the worker's writes and unlocks have reached the export. It gives the errors that the kernel could not explain, or
+that the task may have ignored.
 """
 
 import contextlib
+from collections.abc import Callable
 
 import msgpack
 
-from zmesh._base.dataclass import dataclass, field
-from zmesh._runtime.share.mount.calls import Calls, Future
-from zmesh._runtime.share.mount.host import Kernel
-from zmesh._runtime.share.mount.nodes import Node
-from zmesh._runtime.share.protocol import ExplainedError
+from zmesh._core.exit_limits import END_S, WRITES_END_S
+from zmesh._runtime.share.mount.calls import Calls
+from zmesh._runtime.share.mount.host import Kernel, Supervisor
+from zmesh._runtime.share.mount.order import Ordering
+from zmesh._runtime.share.mount.records import File, Task, Worker
+from zmesh._runtime.share.protocol import READ, Attributes, shown
+from zmesh._runtime.share.settings import Status
 
-_TURN_S = 0.0005
-NOTES_MAX = 3
 NOTE_CHARS_MAX = 1000
-
-
-@dataclass(slots=True)
-class Worker:
-    """A worker and the processes that it has started."""
-
-    last_request: Future | None = None  # the last one that nobody has waited for
-    mappable: dict[int, Node] = field(default_factory=dict)  # its files that may be mapped for writing, by handle
-    locked_reads: set[Future] = field(default_factory=set)  # those of files that it has locked
-    write_backs: list[Future] = field(default_factory=list)  # each is done once some mapped pages have been sent
-    errors: list[ExplainedError] = field(default_factory=list)
-    failed: set[int] = field(default_factory=set)  # the handles that refuse writes until an error has failed the task
-
-    def note(self, error: ExplainedError) -> None:
-        """Keep an error for the end of the task."""
-        others = [other for other in self.errors if other.note != error.note]
-        self.errors = sorted([error, *others], key=lambda error: not error.fails_task)[:NOTES_MAX]
-
-    def add_write_back(self, sent: Future) -> None:
-        """Make the end of the task wait for some mapped pages."""
-        self.write_backs = [*(other for other in self.write_backs if not other.is_done), sent]
+SAMPLE_S = 0.05  # how often an exiting worker is examined
+RECENT_S = 1.0  # a worker that has changed something within this time counts as writing
 
 
 class Workers:
-    """The workers that have the status file open."""
+    """The workers that have the status file open.
 
-    def __init__(self, calls: Calls, kernel: Kernel) -> None:
+    Attributes:
+        waiting: Returns the PIDs of those that wait for the export.
+    """
+
+    def __init__(self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering) -> None:
+        self.waiting: Callable[[], set[int]] = set
         self._calls = calls
         self._kernel = kernel
-        self._identities: dict[int, int] = {}  # by handle of the status file
-        self._workers: dict[int, Worker] = {}  # by identity
+        self._supervisor = supervisor
+        self._order = order
+        self._pids: dict[int, int] = {}  # by handle of the status file
+        self._workers: dict[int, Worker] = {}  # by PID
 
     def of(self, thread: int) -> Worker:
         """Return the worker for which a thread acts."""
@@ -56,43 +45,128 @@ class Workers:
 
     def add(self, handle: int, thread: int) -> None:
         """Register a worker that has opened the status file."""
-        self._identities[handle] = self._kernel.worker_of(thread)
-        self._workers.setdefault(self._identities[handle], Worker())
+        pid = self._pids[handle] = self._kernel.worker_of(thread)
+        if pid not in self._workers:
+            self._workers[pid] = Worker(pid)
+            self._order.restart(self._workers[pid])
 
     def remove(self, handle: int) -> None:
         """Forget a worker that has closed it."""
-        identity = self._identities.pop(handle)
-        if identity not in self._identities.values():
-            del self._workers[identity]
+        pid = self._pids.pop(handle)
+        if pid not in self._pids.values():
+            del self._workers[pid]
 
-    async def begin_task(self, handle: int) -> bytes:
-        """Make a worker's mappings current. That costs a round trip only if the task uses one."""
-        for node in {*self._workers[self._identities[handle]].mappable.values()}:
-            node.is_outdated = True
-            await self._kernel.drop_pages(node.number)
+    async def read_status(self, handle: int, offset: int, thread: int) -> bytes:
+        """Do what a worker asks for."""
+        worker = self._workers[self._pids[handle]]
+        if offset in (Status.CONFIRM, Status.FINISH):
+            await self._confirm(worker)
+            if offset == Status.FINISH:
+                worker.task.read.clear()  # nodes may still refer to it
+                worker.task.changed.clear()
+                worker.task = Task()
+                await self._find_code(worker, thread)
+            return _take_status(worker)
+        if offset == Status.BEGIN:
+            await self._begin_task(worker)
+        elif offset == Status.REFRESH:
+            await self._refresh(worker)
+        elif offset == Status.RESUME:
+            await self._resume(worker)
+        elif offset == Status.REPEATABLE:
+            worker.repeatable.add(thread)
+        elif offset == Status.UNREPEATABLE:
+            worker.repeatable.discard(thread)
+        elif offset == Status.DRAIN:
+            await self.drain(worker.pid, spared_thread=thread)
+        elif offset == Status.EXIT:
+            await self._confirm(worker)
+            self._report_errors(worker)
         return b""
 
-    async def finish_task(self, handle: int) -> bytes:
-        """Return whether a worker may have mappings, and (number, note, whether it fails the task) of each error."""
-        worker = self._workers[self._identities[handle]]
+    async def _begin_task(self, worker: Worker) -> None:
+        """Make a worker's mappings current. That costs a round trip only if the task uses one."""
+        for node in {*worker.mappable.values()}:
+            if not node.is_ours:
+                node.is_outdated = True
+                await self._order.drop_pages(node)
+
+    async def _find_code(self, worker: Worker, thread: int) -> None:
+        """Libraries stay open for good, and nobody changes one in place, so they are not checked for each task."""
+        if unknown := [file for file in _kept_inputs(worker) if file.is_code is None]:
+            libraries = await self._kernel.libraries_of(thread)
+            for file in unknown:
+                file.is_code = file.node.attributes.inode in libraries
+
+    async def _refresh(self, worker: Worker) -> None:
+        """Drop the pages of those files that a worker keeps open for reading and that have changed."""
+        handles = {file.node: file.handle for file in _kept_inputs(worker)}
+        for node, reply in [(node, self._calls.call("stat", handle)) for node, handle in handles.items()]:
+            with contextlib.suppress(OSError):  # it has been closed
+                node.update(Attributes(*await reply), self._calls.now)
+            if node.paged is not (contents := node.contents):
+                await self._order.drop_pages(node)
+                node.paged = contents
+
+    async def _resume(self, worker: Worker) -> None:
+        if worker.failure is not None:
+            await self._await_last_request(worker)
+            if worker.failure not in worker.errors:  # or it has yet to fail a task
+                self._order.restart(worker)
+
+    async def _confirm(self, worker: Worker) -> None:
         if reads := [*worker.locked_reads]:  # the kernel's read-ahead delays the release of a file, and so of its lock
             for read in reads:
                 await read
-            await self._next_requests()
+            await self._order.next_requests()
         for node in {*worker.mappable.values()}:
-            await self._kernel.drop_pages(node.number)
-        while worker.write_backs:  # before Linux 6.16, neither that nor `munmap` waits for them
-            await worker.write_backs.pop()
-            if not worker.write_backs:
-                await self._next_requests()
+            await self._order.drop_pages(node)
+        await self._order.await_write_backs(worker)
+        await self._await_last_request(worker)
+
+    async def _await_last_request(self, worker: Worker) -> None:
         if worker.last_request is not None and not worker.last_request.is_done:
             self._calls.hurry()
             with contextlib.suppress(OSError):  # it has been noted
                 await worker.last_request
-        errors, worker.errors, worker.failed = worker.errors, [], set()
-        rows = [(error.errno, error.note[:NOTE_CHARS_MAX], error.fails_task) for error in errors]
-        return bytes(msgpack.packb((bool(worker.mappable), rows))) if rows or worker.mappable else b""
 
-    async def _next_requests(self) -> None:
-        for _ in range(2):  # the event loop reads the device in between
-            await self._calls.sleep(_TURN_S)
+    async def drain(self, pid: int, spared_thread: int = 0) -> None:
+        """Give more time to a worker that is about to be killed at exit, for as long as it writes.
+
+        Waiting for the export does not use up that time. Files that are then still being written fail the program.
+
+        Args:
+            spared_thread: One that will go on to close its files.
+        """
+        worker, limit_s, own_s = self._workers.get(pid), self._calls.now + WRITES_END_S, 0.0
+        if worker is None:
+            return
+        while self._workers.get(pid) is worker:
+            files = [file for file in worker.files.values() if file.writer not in (0, spared_thread)]
+            is_writing = bool(files) or self._calls.now < worker.changed_s + RECENT_S
+            is_waiting = pid in self.waiting()
+            if not (is_writing or (is_waiting and worker.last_request is not None)):
+                break
+            if own_s >= END_S or self._calls.now >= limit_s:
+                for file in files:
+                    self._supervisor.writes_lost(f"{shown(file.node.path())} was still being written")
+                break
+            own_s += 0.0 if is_waiting else SAMPLE_S
+            await self._calls.sleep(SAMPLE_S)
+        self._report_errors(worker)
+
+    def _report_errors(self, worker: Worker) -> None:
+        if worker.failure is not None and worker.failure in worker.errors:
+            self._supervisor.writes_lost(worker.failure.note)
+
+
+def _kept_inputs(worker: Worker) -> list[File]:
+    return [file for file in worker.files.values() if file.flags == READ and not file.is_code]
+
+
+def _take_status(worker: Worker) -> bytes:
+    """Return whether a worker needs BEGIN and REFRESH, and (number, note, whether it fails the task) of each error."""
+    errors, worker.errors = worker.errors, []
+    rows = [(error.errno, error.note[:NOTE_CHARS_MAX], error.fails_task) for error in errors]
+    status = bool(worker.mappable), bool(_kept_inputs(worker)), rows
+    return bytes(msgpack.packb(status)) if any(status) else b""

@@ -49,7 +49,7 @@ class Original(NamedTuple):
 
     def is_shared(self) -> bool:
         """Return whether this host has the very same file."""
-        return stamps.is_unchanged((self.path, self.status.st_ino, self.status.st_ctime_ns))
+        return stamps.is_unchanged((self.path, self.status.st_ino & stamps.INODE_MASK, self.status.st_ctime_ns))
 
     def has_local_copy(self) -> bool:
         """Return whether the file at this path on this host can be read in place of the program's."""
@@ -59,17 +59,14 @@ class Original(NamedTuple):
             local, original = os.stat(self.path), self.status
         except OSError:
             return False
-        if (local.st_ino, local.st_size, local.st_mtime_ns) == (
-            original.st_ino,
-            original.st_size,
-            original.st_mtime_ns,
-        ):
+        is_same_inode = not (local.st_ino ^ original.st_ino) & stamps.INODE_MASK
+        if is_same_inode and (local.st_size, local.st_mtime_ns) == (original.st_size, original.st_mtime_ns):
             return True
         if self.content is not None:
             return local.st_size == original.st_size and _digest_of(self.path, local.st_ctime_ns) == self.digest
         is_older = local.st_mtime < original.st_mtime - MTIME_RESOLUTION_S
         if local.st_size != original.st_size:  # a shared file may have grown
-            return local.st_ino == original.st_ino and not is_older
+            return is_same_inode and not is_older
         if is_older:
             warn(
                 "data.older_copy",

@@ -1,4 +1,4 @@
-"""The record locks (fcntl) that processes on other hosts hold on one file.
+"""The record locks (fcntl) that processes on other hosts than the program's hold on one file.
 
 The export is a single process, so the kernel cannot tell these owners apart. This table decides between them, and the
 export holds the union of their locks against the processes of its own machine.

@@ -1,0 +1,82 @@
+"""A program's exit waits for the files that workers write, or fails."""
+
+import time
+
+import pytest
+
+from tests.hosts.share.machines import FULL, Machines, finish
+from tests.until import HANGS_S, until
+
+pytestmark = pytest.mark.slow
+
+RATE, SIZE = 1e6, 13_000_000  # the transfer outlasts all of the usual limits together
+SAVER = f"""
+    import atexit, threading
+    def save():
+        Path("state").write_bytes(os.urandom({SIZE}))
+    @zmesh.remote(resources={{"h1": 1}})
+    class Model:
+        def run(self, function, *args):
+            function(*args)
+        def __ray_shutdown__(self):
+            getattr(sys, "at_shutdown", int)()
+    model = Model.remote()
+    run = lambda *args: zmesh.get(model.run.remote(*args))
+"""
+
+
+@pytest.fixture(scope="module")
+def slow_lab():
+    with Machines(FULL, rate=RATE) as machines:
+        yield machines
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "run(atexit.register, save)",
+        "run(setattr, sys, 'at_shutdown', save)",
+        "run(lambda: threading.Thread(target=save).start())",
+    ],
+)
+def test_a_slow_link_does_not_cut_a_file_short(slow_lab, statement):
+    process = slow_lab.program(f"{SAVER}\n    {statement}")
+    finish(process)
+    assert (process.directory / "state").stat().st_size == SIZE
+
+
+def test_an_outage_does_not_cut_a_file_short(slow_lab):
+    process = slow_lab.program(f"{SAVER.replace(str(SIZE), '3_000_000')}\n    run(atexit.register, save)")
+    until((process.directory / "state").exists)
+    slow_lab.link_down(0)
+    time.sleep(8)
+    slow_lab.link_up(0)
+    errors = process.communicate(timeout=2 * HANGS_S)[1]
+    assert (process.returncode, (process.directory / "state").stat().st_size) == (0, 3_000_000), errors
+
+
+def test_a_file_that_is_cut_short_fails_the_program(lab):
+    program = """
+    def save_slowly():
+        with open("state", "w", 1) as file:
+            print("first half", file=file), time.sleep(999)
+    run(atexit.register, save_slowly)
+    sys.own = open("own", "w")
+    sys.own.write("flushed")
+    """
+    process = lab.program(SAVER + program)
+    errors = process.communicate(timeout=2 * HANGS_S)[1]
+    assert (process.returncode, (process.directory / "own").read_text()) == (1, "flushed"), errors
+    assert "/state was still being written" in errors
+
+
+def test_a_write_that_fails_at_exit_fails_shutdown(lab):
+    lab.as_root(0, "mkdir -p /mnt/last; mount -t tmpfs -o size=4k none /mnt/last")
+    program = """
+    def buffer():
+        sys.file = open("/mnt/last/state", "wb", 100_000)
+        sys.file.write(bytes(50_000))
+    run(buffer)
+    assert "/mnt/last/state has failed: No space left" in error_on(0, zmesh.shutdown)
+    """
+    finish(lab.program(SAVER + program, share=".:/mnt/last"))

@@ -1,0 +1,174 @@
+"""A worker's changes take effect in its order, and none follows a failed write."""
+
+import pytest
+
+from tests.hosts.share.machines import finish
+
+pytestmark = pytest.mark.slow
+
+FULL_DISK = """
+    os.chdir(os.environ["DISK"])
+    write("only", original := "x" * 9000), write("empty", "")
+    with open("ballast", "wb", 0) as ballast:
+        ballast.write(bytes(1 << 20))
+"""
+
+
+def on_full_disk(lab, name, program):
+    lab.as_root(0, f"mkdir -p /mnt/{name}; mount -t tmpfs -o size=64k none /mnt/{name}")
+    finish(lab.program(FULL_DISK + program, share=f".:/mnt/{name}", DISK=f"/mnt/{name}"))
+
+
+def test_nothing_is_changed_after_a_failed_write(lab):
+    program = """
+    def then(change):
+        os.write(os.open("empty", os.O_WRONLY), b"copy")
+        change()
+    changes = [
+        lambda: os.replace("empty", "only"),
+        lambda: os.remove("only"),
+        lambda: os.truncate("only", 1),
+        lambda: open("only", "w"),
+        lambda: os.write(os.open("only", os.O_WRONLY), b"y"),
+        lambda: open("done", "x"),
+        lambda: os.link("empty", "done"),
+        lambda: os.mkdir("done"),
+        lambda: os.system("rm only 2>/dev/null"),
+    ]
+    for change in changes:
+        assert "No space left" in error_on(1, then, change)
+        assert read("only") == original and not os.path.exists("done")
+    def overwrite_at_once():
+        journal, data = os.open("empty", os.O_WRONLY), os.open("only", os.O_WRONLY)
+        os.write(journal, b"copy"), os.write(data, b"y")
+    error_on(1, overwrite_at_once)
+    error_on(1, os.system, "tr x y <only >new 2>/dev/null && mv new only")
+    assert read("only") == original
+    on(1, os.remove, "ballast")
+    """
+    on_full_disk(lab, "changes", program)
+
+
+def test_a_task_can_remove_the_file_that_it_has_failed_to_write(lab):
+    program = """
+    def save():
+        try:
+            write("part", "y")
+        finally:
+            os.remove("part")
+    assert "No space left" in error_on(1, save) and not os.path.exists("part")
+    """
+    on_full_disk(lab, "cleanup", program)
+
+
+def test_the_end_of_another_call_does_not_let_a_failed_one_go_on(lab):
+    program = """
+    import asyncio
+    @zmesh.remote(resources={"h1": 1})
+    class Saver:
+        def __init__(self):
+            self.released = asyncio.Event()
+        async def save(self):
+            os.write(os.open("empty", os.O_WRONLY), b"copy")
+            await self.released.wait()
+            os.replace("empty", "only")
+        async def other(self):
+            pass
+        async def release(self):
+            self.released.set()
+    saver = Saver.remote()
+    saving = saver.save.remote()
+    error_on(0, zmesh.get, saver.other.remote()), zmesh.get(saver.release.remote()), error_on(0, zmesh.get, saving)
+    assert read("only") == original
+    """
+    on_full_disk(lab, "calls", program)
+
+
+PROGRAMS = {
+    "mapped writes precede later changes": """
+        import mmap
+        def fill(name, announce):
+            with open(f"{name}.data", "w+b") as file, open(f"{name}.log", "a", 1) as log:
+                file.truncate(300_000)
+                memory = mmap.mmap(file.fileno(), 0)
+                memory[:] = b"x" * len(memory)
+                announce(log)
+                wait_for(f"{name}.seen")
+        ways = {
+            "rename": (lambda log: os.rename("rename.log", "done"), lambda: os.path.exists("done")),
+            "marker": (lambda log: os.mkdir("marker"), lambda: os.path.exists("marker")),
+            "line": (lambda log: print(file=log), lambda: os.path.exists("line.log") and read("line.log")),
+        }
+        for name, (announce, is_announced) in ways.items():
+            task = begin(1, fill, name, announce)
+            while not is_announced():
+                time.sleep(0.001)
+            found = read(f"{name}.data").count("x")
+            write(f"{name}.seen", ""), zmesh.get(task)
+            assert found == 300_000, name
+    """,
+    "fcntl makes a file append": """
+        def append(host):
+            fd = os.open("log", os.O_WRONLY | os.O_CREAT)
+            fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+            write(f"ready{host}", ""), [wait_for(f"ready{other}") for other in range(3)]
+            for n in range(100):
+                os.write(fd, b"%d%0999d\\n" % (host, n))
+        everywhere(append)
+        assert sorted(read("log").split()) == [f"{host}{n:0999}" for host in range(3) for n in range(100)]
+    """,
+    "a synchronous append has arrived when it returns": """
+        def append():
+            fd = os.open("journal", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_SYNC)
+            with socket.create_connection(address) as link:
+                for _ in range(30):
+                    os.write(fd, b"."), link.send(b"."), link.recv(1)
+        listener = socket.create_server(("", 0))
+        address = os.environ["ADDRESS"], listener.getsockname()[1]
+        task, (link, _) = begin(1, append), listener.accept()
+        for count in range(1, 31):
+            assert link.recv(1) and os.path.getsize("journal") == count
+            link.send(b".")
+        zmesh.get(task)
+    """,
+    "an append under a lock knows its offset": """
+        @zmesh.remote(resources={"h1": 1})
+        class Packer:
+            def __init__(self):
+                self.file = open("pack", "ab", 0)
+            def add(self):
+                fcntl.flock(self.file, fcntl.LOCK_EX), self.file.write(b"host"), fcntl.flock(self.file, fcntl.LOCK_UN)
+                return self.file.tell()
+        packer = Packer.remote()
+        for _ in range(3):
+            assert zmesh.get(packer.add.remote()) == os.path.getsize("pack")
+            with open("pack", "a") as file:
+                file.write("laptop")
+    """,
+    "a file that is open for appending can be mapped": """
+        import mmap
+        def use():
+            with open("records", "a+b", 0) as file:
+                file.write(b"abc")
+                with mmap.mmap(file.fileno(), 0) as memory:
+                    memory[1:2] = memory[:1]
+                file.write(b"d")
+        if tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 6):
+            on(1, use)
+            assert read("records") == "aacd"
+        else:
+            assert "Before Linux 6.6" in error_on(1, use)
+    """,
+    "a file that is replaced again and again can be touched": """
+        write("state", "")
+        task = begin(1, lambda: [(os.utime("state"), os.chmod("state", 0o644)) for _ in range(100)])
+        while not zmesh.wait([task], timeout=0)[0]:
+            write("new", ""), os.replace("new", "state")
+        zmesh.get(task)
+    """,
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_program(lab, name):
+    finish(lab.program(PROGRAMS[name], ADDRESS=lab.address(0)))

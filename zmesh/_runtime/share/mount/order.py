@@ -1,0 +1,105 @@
+"""Makes a worker's changes take effect in its order, and stops them after a write has failed.
+
+A write returns before its outcome is known, so a program goes on where a local disk would have stopped it, perhaps to
+delete the original of the file that it has failed to write. Each change therefore carries the number of its worker's
+*sequence*. Once a write has failed, the export refuses the rest of that sequence. The worker gets a new one when the
+failure has failed all tasks that were running.
+
+Changes in mapped pages arrive only when the kernel writes them back, so any other change asks for that first.
+"""
+
+import contextlib
+import errno
+import itertools
+from collections.abc import Iterable
+
+from zmesh._runtime.share.mount.calls import Calls, Future
+from zmesh._runtime.share.mount.host import Kernel
+from zmesh._runtime.share.mount.records import File, Node, Worker
+from zmesh._runtime.share.protocol import ExplainedError, error_of, shown
+
+_TURN_S = 0.0005
+
+
+class Ordering:
+    """The sequences of one mount's workers."""
+
+    def __init__(self, calls: Calls, kernel: Kernel) -> None:
+        self._calls = calls
+        self._kernel = kernel
+        self._sequences = itertools.count(1)
+
+    def restart(self, worker: Worker) -> None:
+        """Give a worker a new sequence."""
+        worker.sequence, worker.failure = next(self._sequences), None
+
+    async def admit(self, worker: Worker, held: Node) -> int:
+        """Wait until a worker's next change may be sent, and return its sequence.
+
+        Args:
+            held: The node of the kernel's request.
+        """
+        if worker.mappable or worker.write_backs:
+            await self.write_back(worker, held)
+        if (failure := worker.failure) is not None:
+            raise ExplainedError(failure.errno or errno.EIO, f"{failure.note}. Later changes were refused")
+        worker.changed_s = self._calls.now
+        return worker.sequence
+
+    async def write_back(self, worker: Worker, held: Node) -> None:
+        """Send what a worker has changed in mapped pages, except in the files that no other machine can use now."""
+        nodes = {node for node in worker.mappable.values() if not node.is_ours}
+        with self.holding(held):
+            for node in nodes:
+                if node.has_pages and not node.holders:
+                    self.drop_pages(node)
+            for node in nodes:
+                if node.dropping is not None and not node.holders:
+                    await node.dropping
+            await self.await_write_backs(worker)
+
+    @staticmethod
+    def holding(node: Node) -> contextlib.ExitStack:
+        """Return a context for a request that waits for other nodes while the kernel may have locked this one's pages.
+
+        Requests never begin to wait for a node that is held, so no two can wait for each other.
+        """
+
+        def release() -> None:
+            node.holders -= 1
+
+        node.holders += 1
+        stack = contextlib.ExitStack()
+        stack.callback(release)
+        return stack
+
+    def drop_pages(self, node: Node) -> Future:
+        """Start to write back a file's changed pages, and to remove all from the page cache."""
+        node.has_pages = False
+        node.dropping = dropping = self._kernel.drop_pages(node.number)
+        return dropping
+
+    async def await_write_backs(self, worker: Worker) -> None:
+        """Wait for the pages that the kernel has begun to write back. Before Linux 6.16, `munmap` does not."""
+        while begun := {*worker.write_backs}:
+            for sent in begun:
+                await sent
+            await self.next_requests()
+            worker.write_backs = [sent for sent in worker.write_backs if sent not in begun]
+
+    async def next_requests(self) -> None:
+        """Wait until the requests that the kernel has queued have been read."""
+        for _ in range(2):  # the event loop reads the device in between
+            await self._calls.sleep(_TURN_S)
+
+
+def fail(files: Iterable[File], error: OSError) -> None:
+    """Handle the failure of a write through some files."""
+    for file in files:
+        cause = (file.node.creation and file.node.creation.error) or error
+        file.unreported = error_of(number := cause.errno or errno.EIO)
+        if file.worker.failure is None:
+            note = f"A write to the shared file {shown(file.node.path())} has failed: {cause.strerror}"
+            file.worker.failure = ExplainedError(number, note, fails_task=True)
+            file.worker.note(file.worker.failure)
+            file.node.is_damaged = True
