@@ -371,7 +371,7 @@ class Hosts:
             lines += [f"mkdir -p {own}{path} && mount --bind {path} {own}{path}" for path in paths]
             lines.append(f"mount --rbind {own}{mount_point} {mount_point}")
         uptime = (i + 1) * _UPTIME_S
-        clock = [] if why_no_clocks() else ["--time", f"--monotonic={uptime}", f"--boottime={uptime}"]
+        clock = [] if why_no_clocks() else ["--fork", "--time", f"--monotonic={uptime}", f"--boottime={uptime}"]
         script = "set -e; " + "; ".join([*lines, "echo $$", "read end"])
         argv = ["unshare", "--mount", "--propagation=private", *clock, "sh", "-c", script]
         with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as shell:
