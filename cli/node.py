@@ -43,10 +43,11 @@ def _name_on_hosts(name: str) -> str:
 @click.option(
     "--install",
     is_flag=True,
-    help="With --hosts, first give each host this Python environment, and restart its node if that has changed.",
+    help="With --hosts, first give each host this Python environment, and restart its node if that has changed. "
+    "With another version of zmesh, all nodes restart together.",
 )
 @click.option(
-    "-y", "--yes", is_flag=True, help="With --install, change the version of zmesh even if that stops running work."
+    "-y", "--yes", is_flag=True, help="With --install, do not ask before a change of version stops running work."
 )
 @click.option(
     "--port",

@@ -1,4 +1,4 @@
-"""Copies the `memo=` results that zmesh 0.1 to 0.4 have cached to the keys under which later versions look for them.
+"""Copies the `memo=` results that were cached before zmesh 0.4.0 to the keys that later versions use.
 
     python migrate_memo.py PROGRAM.py [ARGUMENT...]
     python migrate_memo.py -m MODULE [ARGUMENT...]
@@ -50,7 +50,10 @@ class Migration:
         from zmesh._memo import keys
 
         if zmesh.__version__ != "0.5.0" or not hasattr(keys, "Scheme"):
-            raise RuntimeError(f"migrate_memo.py needs zmesh 0.5.0, not the {zmesh.__version__} in {zmesh.__path__[0]}")
+            raise RuntimeError(
+                f"migrate_memo.py needs zmesh 0.5.0, not the {zmesh.__version__} in {zmesh.__path__[0]}: "
+                "docs/operations/upgrading.md has the commands"
+            )
         from zmesh._memo import calls, digests
         from zmesh._options import environments
 

@@ -24,8 +24,8 @@ def refusal(joiner: str, joiner_version: str, member: str, member_version: str =
         remedy = f"Upgrade {joiner}: run `pip install .` in a clone of zmesh {member_version}"
     else:
         remedy = (
-            "Upgrade all hosts with `zmesh up --hosts HOSTS --install`, or a single node with `zmesh down` and "
-            f"`zmesh up` after installing zmesh {joiner_version} there"
+            "Upgrade the hosts with `zmesh up --hosts HOSTS --install`, or a single node with `zmesh down` and "
+            f"`zmesh up`, which stops its work. To leave it running, use zmesh {member_version} here"
         )
     return (
         f"{joiner} runs zmesh {joiner_version or 'of an unknown version'} and {member} runs zmesh {member_version}, "
