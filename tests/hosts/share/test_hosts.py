@@ -169,17 +169,15 @@ def test_hidden_files_and_links_that_leave(lab):
     finish(lab.program(program, before="touch .env; echo .env >.zmeshignore; echo '*' >.gitignore; ln -s /etc outside"))
 
 
-def test_a_link_that_leaves_can_be_listed_examined_and_copied(lab):
+def test_a_link_that_leaves_can_be_listed_and_examined_but_not_resolved(lab):
     program = """
         def survey():
-            status = os.stat("data")
             names = [(sorted(folders), sorted(files)) for _, folders, files in os.walk(".")]
-            return names, os.readlink("data"), status.st_mode, os.path.getsize("file"), os.system("ls -l >/dev/null")
+            return names, os.stat("data").st_mode, os.path.islink("data"), os.path.getsize("file")
         assert on(1, survey) == survey()
-        on(1, os.system, "cp -a data copy")
-        assert os.readlink("copy") == os.readlink("data")
-        for access in os.listdir, lambda link: os.path.exists(f"{link}/in"), lambda link: write(f"{link}/new", ""):
-            assert all("leaves the shared" in error_on(1, access, link) for link in ("data", "copy"))
+        accesses = [os.listdir, lambda link: os.path.exists(f"{link}/in"), lambda link: write(f"{link}/new", "")]
+        for access in *accesses, lambda link: glob.glob(f"{os.path.realpath(link)}/*"):
+            assert "leaves the shared" in error_on(1, access, "data")
         assert "leaves the shared" in error_on(1, read, "file")
     """
     before = "mkdir -p ~/datasets; echo x >~/datasets/in; ln -s ~/datasets data; ln -s ~/datasets/in file"

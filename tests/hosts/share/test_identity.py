@@ -55,6 +55,10 @@ PROGRAMS = {
             with open("weights", "r+b") as file:
                 file.write(bytes([letter]) * 3_000_000)
             assert zmesh.get(reader.letters.remote(None)) == {letter}
+        with open("weights", "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+            for letter in b"def":  # writing to a page that is already dirty changes no timestamp
+                memory[:] = bytes([letter]) * 3_000_000
+                assert zmesh.get(reader.letters.remote(None)) == {letter}
     """,
     "reading a file does not keep another program from opening it": """
         write("file", "x"), time.sleep(0.1)

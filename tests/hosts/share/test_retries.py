@@ -60,6 +60,12 @@ PROGRAMS = {
         error_on(0, lambda: [*zmesh.map(work, range(4), chunksize=4)])
         assert [read(f"count{n}") for n in range(4)] == ["1"] * 4
     """,
+    "an import of an edited module": """
+        import marshal, py_compile
+        write("helper.py", "VALUE = 1"), py_compile.compile("helper.py"), write("helper.py", "VALUE = 22")
+        run(lambda: (os.system("env -u PYTHONDONTWRITEBYTECODE python -c 'import helper'"), die_once("died")))
+        assert 22 in marshal.loads(open(glob.glob("__pycache__/helper.*")[0], "rb").read()[16:]).co_consts
+    """,
     "other tasks are retried": """
         from zmesh.util.checkpoint import Store
         def convert():

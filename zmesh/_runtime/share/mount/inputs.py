@@ -20,7 +20,7 @@ class Inputs:
     async def reading(self, worker: Worker, node: Node) -> None:
         """Handle the opening of a file for reading."""
         task = worker.task
-        if node.maker is task:
+        if node.maker is task or _is_bytecode(node):
             return
         if len(task.read) < FILES_MAX:
             task.read.add(node.attributes.inode)
@@ -34,7 +34,7 @@ class Inputs:
             empties: Whether nothing remains of its contents.
         """
         task = worker.task
-        if node.maker is task or node.is_directory or thread in worker.repeatable:
+        if node.maker is task or node.is_directory or _is_bytecode(node) or thread in worker.repeatable:
             return
         is_open = any(file.flags & READ and file.worker is worker for file in node.files.values())
         if is_open or _contains(task.read, node):
@@ -48,6 +48,11 @@ class Inputs:
         if worker.task.report is None:
             worker.task.report = self._supervisor.changes_input(worker.pid, shown(node.path()))
         await worker.task.report
+
+
+def _is_bytecode(node: Node) -> bool:
+    """An import replaces outdated bytecode after reading it, which is safe to repeat."""
+    return node.parent is not None and node.parent.name == b"__pycache__"
 
 
 def _contains(inodes: set[int], node: Node) -> bool:

@@ -146,12 +146,12 @@ class Names:
         if not note:
             return _translate(target, self._moved)
         is_reading = await self._kernel.is_reading_link(request.thread)
-        if is_reading:
-            return bytes(target)
-        if outside is None:  # a task that ignores this gets the local result
+        if outside is None:  # it is dangling, so a task that ignores this gets the local result
+            if is_reading:
+                return bytes(target)
             raise ExplainedError(errno.ENOENT, note)
         refusal = ExplainedError(errno.EACCES, note, fails_task=True)
-        if is_reading is None:  # a copy of the link must not lead to the stand-in
+        if is_reading is not False:  # with its target, as from `realpath`, a task would use this host's own files
             raise refusal
         return self._mount_point + self._nodes.stand_in(Attributes(*outside), refusal).path()
 

@@ -15,7 +15,7 @@ from zmesh._runtime.share.mount.calls import Calls
 from zmesh._runtime.share.mount.host import Kernel, Supervisor
 from zmesh._runtime.share.mount.order import Ordering
 from zmesh._runtime.share.mount.records import File, Task, Worker
-from zmesh._runtime.share.protocol import READ, Attributes, shown
+from zmesh._runtime.share.protocol import READ, shown
 from zmesh._runtime.share.settings import Status
 
 NOTE_CHARS_MAX = 1000
@@ -101,9 +101,9 @@ class Workers:
     async def _refresh(self, worker: Worker) -> None:
         """Drop the pages of those files that a worker keeps open for reading and that have changed."""
         handles = {file.node: file.handle for file in _kept_inputs(worker)}
-        for node, reply in [(node, self._calls.call("stat", handle)) for node, handle in handles.items()]:
+        for node, reply in [(node, self._calls.call("refresh", handle)) for node, handle in handles.items()]:
             with contextlib.suppress(OSError):  # it has been closed
-                node.update(Attributes(*await reply), self._calls.now)
+                node.refreshed(*await reply, now=self._calls.now)
             if node.paged is not (contents := node.contents):
                 await self._order.drop_pages(node)
                 node.paged = contents
