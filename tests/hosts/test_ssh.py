@@ -45,7 +45,7 @@ def test_up_command_forms_a_mesh_and_adds_missing_hosts_when_rerun(three: pathli
     assert first.returncode == 1, "one host does not exist"
     assert "nowhere.invalid: ssh: Could not resolve hostname" in first.stderr
     assert "2 of 3 host(s) are up" in first.stdout, first.stdout + first.stderr
-    assert first.stdout.count(f"It {ability.describe(ability.probe())}.") == 2, first.stdout
+    assert first.stdout.count(f"It {ability.describe(ability.probe(str(three)))}.") == 2, first.stdout
     (three / "list").write_text("# the lab\na\nb  # second row\nc\n")
     second = command("up", "--hosts", str(three / "list"), "--num-cpus", "1", "--store-memory", "100M")
     assert second.returncode == 0, second.stdout + second.stderr
