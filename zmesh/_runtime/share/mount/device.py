@@ -20,6 +20,7 @@ from typing import Any
 
 import msgpack
 
+from zmesh import _system
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Future
 from zmesh._system import exports, mounts
@@ -54,7 +55,7 @@ class Device:
         self._numbers = itertools.count()
         self._jobs: dict[int, Future] = {}
         self._unsent: deque[bytes] = deque()
-        self.helper, agent = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self.helper, agent = _system.message_socket_pair()
         if os.fork() == 0:
             try:
                 for unused in (0, fd, self.helper.detach()):  # 0 is the channel, whose end tells of the agent's death
