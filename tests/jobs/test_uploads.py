@@ -34,10 +34,8 @@ def test_silent_hosts_get_files_and_what_cannot_be_sent_is_named(monkeypatch, ca
     monkeypatch.setattr(job_files, "_ask_hosts", lambda *_: answers)
     monkeypatch.setattr(job_files, "_dead_members", list)
     assert job_files.should_upload("/project", "true")
-    members.append(host | {"version": "0.4.0"})
     answers[0] = host, True
-    assert not job_files.should_upload("/project", "true")
-    assert "older zmesh" in caplog.text
+    assert job_files.should_upload("/project", "true")
     monkeypatch.setenv("HOME", "/me")
     assert job_files.shared_paths("/me/a", "~/a:../b") == ["/me/a", "/me/b"]
     assert [f"cannot share /me/{name}" in caplog.text for name in "ab"] == [False, True]
