@@ -66,7 +66,6 @@ def test_every_loader_of_values_has_a_stable_name():
         "code_names",
         "definitions",
         "foreign_classes",
-        "function_state",
         "identity_checks",
         "importability",
         "module_constants",
@@ -76,7 +75,6 @@ def test_every_loader_of_values_has_a_stable_name():
         "pool_globals",
         "serialization",
         "merging",
-        "seeded_generators",
         "sentinels",
         "versions",
         "updates",
@@ -85,7 +83,6 @@ def test_every_loader_of_values_has_a_stable_name():
         "spawn",
         "state",
         "tensors",
-        "undoing",
     )
     package = zmesh._runtime.values
     names = [one.name for one in pkgutil.iter_modules(package.__path__) if one.name not in never_stored]

@@ -17,14 +17,6 @@ from zmesh._api.growth import node_cpus as node_cpus
 from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
 from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
-from zmesh._api.helper_tasks import HelperTasks as HelperTasks
-from zmesh._api.helper_tasks import Promise as Promise
-from zmesh._api.helper_tasks import exit_after_task as exit_after_task
-from zmesh._api.helper_tasks import is_second_run as is_second_run
-from zmesh._api.helper_tasks import keeping_cpu as keeping_cpu
-from zmesh._api.helper_tasks import ref_by_id as ref_by_id
-from zmesh._api.helper_tasks import request_second_run as request_second_run
-from zmesh._api.helper_tasks import unpack_error as unpack_error
 from zmesh._api.shares import has_changed_input as has_changed_input
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate
@@ -33,18 +25,13 @@ from zmesh._core.object_values import node_of
 from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import generators, preload, ray_mode
-from zmesh._runtime.program.surprises import forget_draws as forget_draws
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import definitions, module_constants, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
-from zmesh._runtime.values.function_state import FunctionState as FunctionState
 from zmesh._runtime.values.importability import is_by_value
-from zmesh._runtime.values.seeded_generators import Draws as Draws
-from zmesh._runtime.values.seeded_generators import is_any_seeded as is_any_seeded
-from zmesh._runtime.values.seeded_generators import seeded_states as seeded_states
 from zmesh._runtime.values.state import THREAD
-from zmesh._runtime.values.task_errors import pack_error as pack_error
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import STORED
 
@@ -288,3 +275,9 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
 def preload_in_node(modules: Iterable[str]) -> None:
     """If this program starts a node later, have it import the modules once for all its workers."""
     processes.libraries.extend(modules)
+
+
+def is_first_attempt() -> bool:
+    """Return whether the running task is neither a retry nor the reconstruction of a lost result."""
+    session: Any = get_current()
+    return not session.core.thief.running.attempt

@@ -92,7 +92,6 @@ class Spec:
         "priority",
         "result_bytes",
         "round_robin",
-        "second_run",
         "shape",
         "shape_key",
         "siblings",
@@ -154,7 +153,6 @@ class Spec:
         self.round_robin = RoundRobin(self) if SPREAD in shape else None
         # If true, a call without dependencies takes the fast path, which only queues the task.
         self.plain = num_returns == 1 and self.round_robin is None
-        self.second_run: Spec | None = None  # see `for_second_run`
         self.host = ""  # the node constraint, if SPREAD has bound this function spec to a host
 
     @property
@@ -185,7 +183,7 @@ class Spec:
     def renamed(self, index: int, name: str, call_site: str) -> "Spec":
         """Return a copy of this function spec with a new index and name."""
         spec = self._copy(index)
-        spec.base, spec.name, spec.call_site, spec.second_run = self, name, call_site, None
+        spec.base, spec.name, spec.call_site = self, name, call_site
         spec.round_robin = self.round_robin and RoundRobin(spec)
         spec.join(self.siblings)
         return spec
@@ -198,16 +196,6 @@ class Spec:
         spec.shape_key = shape_key(spec.shape)
         return spec
 
-    def for_second_run(self, specs: "Specs") -> "Spec":
-        """Return the copy for a task that has asked to run again. It is kept, so workers keep the function loaded."""
-        first = self if self.round_robin is None else self.round_robin.base
-        if first.second_run is None:
-            spec = first.second_run = first._copy(specs.next_index)
-            spec.base, spec.options = None, first.options | {"is_second_run": True}
-            spec.round_robin = first.round_robin and RoundRobin(spec)
-            specs.add(spec)
-        return first.second_run
-
     def _copy(self, index: int) -> "Spec":
         # This runs for each named task. A loop over `__slots__` would take ten times as long.
         spec = Spec.__new__(Spec)
@@ -218,7 +206,7 @@ class Spec:
         spec.num_returns, spec.max_retries, spec.oom_retries = self.num_returns, self.max_retries, self.oom_retries
         spec.timeout_s, spec.priority, spec.round_robin = self.timeout_s, self.priority, self.round_robin
         spec.alone, spec.plain, spec.result_bytes = self.alone, self.plain, self.result_bytes
-        spec.stored_blob, spec.second_run = self.stored_blob, self.second_run
+        spec.stored_blob = self.stored_blob
         spec.peak_s, spec.least_s, spec.siblings = self.peak_s, self.least_s, self.siblings
         return spec
 

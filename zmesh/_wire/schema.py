@@ -156,7 +156,7 @@ class Status(IntEnum):
     MANY = 7  # the value contains a ReturnValue for each of several results
     ITEM = 8  # the value is a StreamItem; the task continues
     END = 9  # a stream has finished; the value is its number of items
-    LOST = 10  # a LostArgument for each argument that could not be fetched, or none to ask for a second run
+    LOST = 10  # a LostArgument for each argument that could not be fetched
 
 
 # The engine uses these aliases, which are plain integers because every task compares and packs them. CPython has a fast

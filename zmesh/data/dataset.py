@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._base.extras import require
-from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import shortened
 from zmesh._base.validation import check_integer
@@ -407,7 +406,10 @@ class Dataset:
     def random_shuffle(self, *, seed: Seed = None, num_blocks: int | None = None) -> "Dataset":
         """Shuffle all rows, optionally into `num_blocks` blocks. The same seed and blocks give the same order."""
         num_blocks = parse_optional_count("num_blocks", num_blocks)
-        return self._add_exchange("random_shuffle", partial(exchange.shuffle, seed, num_blocks))
+        shuffled = self._add_exchange("random_shuffle", partial(exchange.shuffle, seed, num_blocks))
+        if num_blocks:
+            plan.fix_blocks(shuffled._node)
+        return shuffled
 
     @recipes.recorded
     def randomize_block_order(self, *, seed: Seed = None) -> "Dataset":
@@ -444,20 +446,20 @@ class Dataset:
         if len(sizes) != 1:
             raise ValueError("pass exactly one of num_blocks and target_num_rows_per_block, as a positive integer")
         name = f"repartition({sizes[0]})"
-        for is_ignored, problem in (
-            (keys is not None and num_blocks is None, "target_num_rows_per_block has no effect with keys="),
-            (keys is not None and shuffle, "shuffle has no effect with keys="),
-            (keys is None and sort, "sort has no effect without keys="),
-        ):
-            if is_ignored:
-                warn("data.ignored_option", f"repartition: {problem}")
-        if keys is not None:
+        if keys is not None and num_blocks is None:
+            raise ValueError("repartition with keys= requires num_blocks instead of target_num_rows_per_block")
+        if keys is None and sort:
+            raise ValueError("repartition with sort=True requires keys=; or use Dataset.sort")
+        if keys is not None:  # this moves rows between blocks, whatever `shuffle` says
             names = plan.checked_names(self._node, keys)
-            return self._add_exchange(name, partial(exchange.repartition_by, names, num_blocks, sort))
-        if shuffle:
+            result = self._add_exchange(name, partial(exchange.repartition_by, names, num_blocks, sort))
+        elif shuffle:
             shuffled = self.random_shuffle(num_blocks=num_blocks)
             return shuffled if num_blocks else shuffled.repartition(None, target_num_rows_per_block)
-        return self._add_exchange(name, partial(exchange.repartition, num_blocks, target_num_rows_per_block))
+        else:
+            result = self._add_exchange(name, partial(exchange.repartition, num_blocks, target_num_rows_per_block))
+        plan.fix_blocks(result._node)
+        return result
 
     @recipes.recorded
     def sort(

@@ -35,7 +35,7 @@ from zmesh.data._engine.operators import columns
 from zmesh.data._engine.operators.operations import Inspect
 from zmesh.data._engine.operators.options import check_options, parse_resources
 from zmesh.data._engine.operators.steps import Step
-from zmesh.data._engine.plan import Apply, Materialized, Read, parse_columns
+from zmesh.data._engine.plan import Apply, Materialized, Read, fix_blocks, parse_columns
 from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.pieces import Block, Piece, SizeHints
 from zmesh.data._engine.tables.schemas import unify_schemas
@@ -110,7 +110,10 @@ def _accepts_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Arg
             options["override_num_blocks"] = wanted
         if "override_num_blocks" in options:
             options["override_num_blocks"] = parse_num_blocks(options["override_num_blocks"])
-        return function(*args, **options)
+        dataset = function(*args, **options)
+        if options.get("override_num_blocks"):
+            fix_blocks(dataset._node)
+        return dataset
 
     return call
 
@@ -190,6 +193,8 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
             is_numeric=lambda: all(blocks.is_numeric(table.schema) for table in tables),
         )
     )
+    if wanted:
+        fix_blocks(dataset._node)
     return recipes.with_source(dataset, recipes.TABLES, *tables, name=name, wanted=wanted, are_blocks=are_blocks)
 
 

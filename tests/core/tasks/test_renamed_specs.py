@@ -5,7 +5,6 @@ import gc
 from tests.core.roles.client_harness import CPU, D, Driver, W, Worker
 from zmesh._core.records import Spec
 from zmesh._wire import messages as m
-from zmesh._wire.constraints import SPREAD
 
 
 class Pair:
@@ -60,29 +59,3 @@ def test_a_copy_of_a_spec_has_all_of_its_attributes():
         setattr(spec, name, object())
     copy = spec._copy(1)
     assert [getattr(copy, name) for name in names] == [getattr(spec, name) for name in names]
-
-
-def test_a_task_that_asks_for_a_second_run_gets_a_copy_of_its_spec():
-    pair = Pair()
-    driver, worker = pair.driver, pair.worker
-    task = driver.submit(pair.base)
-    driver.pass_time(0.01)
-    worker.receive(D, *driver.take_sent(W))
-    worker.core.next(0)
-    worker.core.is_last_task = worker.core.wants_second_run = True
-    worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
-    for message in worker.take_sent(D):
-        driver.receive(W, message)
-    assert worker.core.shutdown.begun
-    assert (task.status, task.attempt) == (m.PENDING, 0)
-    assert (task.spec.options, pair.base.options) == ({"is_second_run": True}, {})
-    assert task.spec is pair.base.for_second_run(driver.core.specs)
-    assert driver.core.rename_spec(pair.base, "a", "a.py:1").for_second_run(driver.core.specs).name == "a"
-
-
-def test_a_second_run_keeps_its_option_on_each_host():
-    driver = Driver()
-    base = driver.core.new_spec(D, "base", CPU | {SPREAD: 1})
-    second = base.placed(7, "node:a").for_second_run(driver.core.specs)
-    assert (second.host, second.round_robin.base) == ("", second)
-    assert second.placed(8, "node:b").options == {"is_second_run": True}

@@ -28,7 +28,6 @@ class Blocking:
         self._victim = victim
         # The timer that reclaims the CPU once POLLING_S seconds have passed since a wait timed out; 0 if not running.
         self.polling_timer = 0
-        self.keeps_cpu = False  # set during a wait for work that does not need this CPU
         self._timers = timers
         self._thief = thief
         self._server = server
@@ -40,7 +39,7 @@ class Blocking:
         self._thief.flush()
         self._server.flush()
         has_nothing = self._server.groups and not self._thief.shape  # an actor may hold no resources to release
-        if not (self._timer or has_nothing or self._thief.blocked or self.keeps_cpu):
+        if not (self._timer or has_nothing or self._thief.blocked):
             self._timer = self._timers.set(now + self._delay_s(), self._block)
 
     def _delay_s(self) -> float:
@@ -64,7 +63,7 @@ class Blocking:
 
         The task may be polling for child tasks that need its CPU, so the CPU stays released briefly.
         """
-        if self._lacks_workers() and not self.keeps_cpu:
+        if self._lacks_workers():
             self.polling_timer = self._timers.set(now + POLLING_S, lambda then: self.end())
         else:
             self.end()

@@ -144,10 +144,6 @@ class TaskLeases:
                 if type(task) is Creation:
                     victim.became_actor(thief, now)
                     self._actors.ready(task, peer, now)
-            elif status == LOST and not value:
-                victim.returned(thief, task)
-                task.spec = task.spec.for_second_run(self._specs)
-                self._queue_again(task, now)
             elif status == LOST:
                 victim.returned(thief, task)
                 self._lineage.starved(task, value, now)

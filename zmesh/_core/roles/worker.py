@@ -19,7 +19,7 @@ from zmesh._core.tasks.thief import Attachment
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.running import RunningReasons
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import INLINE, LOST, MANY, Attach, Cancel, Consumed, Detach, Outcome, Pulled, Shape, Warned
+from zmesh._wire.messages import INLINE, MANY, Attach, Cancel, Consumed, Detach, Outcome, Pulled, Shape, Warned
 from zmesh._wire.messages.actors import CallerGone
 from zmesh._wire.messages.links import OfferDirectLink
 from zmesh._wire.messages.nodes import HostLeaves
@@ -59,8 +59,6 @@ class WorkerCore(ClientCore):
         self._cpu_sample = 0.0, 0.0  # (time, CPU time) at the last AskIdle
         self.sent_warnings: dict[tuple[PeerID, str, str], None] = {}  # (driver, name, key), oldest first
         self._calls: dict[str | bytes, int] = {}  # how often each function with `max_calls` has run here
-        self.is_last_task = False  # the worker exits after the running task
-        self.wants_second_run = False  # the running task's result is discarded, and its owner queues it again
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
         self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
         # Used instead of `_current` in a concurrent actor. Returns the actor call that the current thread is running.
@@ -139,8 +137,6 @@ class WorkerCore(ClientCore):
         self._current = None
         if self.blocking.polling_timer:
             self.blocking.end()
-        if self.wants_second_run:
-            status, value = LOST, []
         # Do not record an actor's creation task here, because `serve` has already recorded it.
         if not self.server.groups:
             self._record(running, status, value, now)
@@ -155,10 +151,9 @@ class WorkerCore(ClientCore):
             # A function has a new spec for each set of options, and a new digest for each value of its globals.
             function = running.spec.options.get("function", running.spec.digest)
             calls = self._calls[function] = self._calls.get(function, 0) + 1
-            self.is_last_task |= calls >= calls_max
-        if self.is_last_task:
-            self.thief.block()
-            self.shutdown.begin(now)
+            if calls >= calls_max:
+                self.thief.block()
+                self.shutdown.begin(now)
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
         """Send an item that a streaming task or call has yielded."""

@@ -67,7 +67,7 @@ class Batch:
             self.specs.append((index,))
         known[spec.index] = ref(spec)
         if base is None:
-            stored = spec.stored_blob if self._fetches_functions or not spec.blob else None  # see HelperTasks
+            stored = spec.stored_blob if self._fetches_functions else None
             blob = spec.blob if stored is None else (stored.oid, *stored.location)
             self.specs.append((spec.index, spec.job, spec.name, spec.num_returns, spec.options, spec.digest, blob))
             size = size if stored is None else 0

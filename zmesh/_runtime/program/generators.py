@@ -28,7 +28,7 @@ def reseed() -> None:
     """Reseed the global generators of `random`, NumPy and torch, and any unseeded generators created on import."""
     random.seed()
     numpy_random, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
-    if numpy_random is not None:  # not with `seed`, whose use seeded_generators.py detects
+    if numpy_random is not None:
         fresh = numpy_random.RandomState(type(numpy_random.get_bit_generator())())
         numpy_random.set_state(fresh.get_state(legacy=False))
     if torch is not None:

@@ -82,13 +82,6 @@ def report_draws() -> None:
                 warn("program.random_generator", text, key=f"{key}.{before} {os.urandom(8).hex()}")
 
 
-def forget_draws() -> None:
-    """Stop watching the generators that have advanced, because the results of those calls are discarded."""
-    unused = [entry for entry in watched.copy() if _checksum(entry[0]) == entry[1]]
-    watched.clear()
-    watched.extend(unused)
-
-
 def _checksum(generator: Any) -> int:
     is_torch = type(generator).__module__ == "torch._C"  # its pickle contains a memory address
     return zlib.crc32(pickle.dumps(generator.get_state().tolist() if is_torch else generator))

@@ -203,11 +203,11 @@ class RecordingPickler(pickle.Pickler):
         return NotImplemented
 
 
-def record_of(value: Any, size_max: int, pickler: type[RecordingPickler] = RecordingPickler) -> Record | None:
+def record_of(value: Any, size_max: int) -> Record | None:
     """Pickle a value for comparison. Return None if it cannot be pickled or exceeds `size_max` bytes."""
     record = Record(size_max)
     try:
-        pickler(record).dump(value)
+        RecordingPickler(record).dump(value)
     except Exception:
         return None
     return record

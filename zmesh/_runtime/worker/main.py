@@ -61,7 +61,6 @@ from zmesh._runtime.values import (
     definitions,
     main_module,
     pool_globals,
-    seeded_generators,
     task_errors,
 )
 from zmesh._runtime.values.errors import TaskInterrupt
@@ -381,10 +380,7 @@ class Worker:
         blob = spec.blob if type(spec.blob) is bytes else self._arguments.fetch_function(*spec.blob)
 
         def read() -> tuple[Any, Any]:
-            modules, states = len(sys.modules), seeded_generators.states()
             function, retry = pickle.loads(blob)
-            if len(sys.modules) > modules:
-                seeded_generators.note_seeding(states)
             main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
             return function, retry
 

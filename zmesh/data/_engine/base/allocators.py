@@ -26,25 +26,6 @@ def size_of(table: Table) -> int:
     return size
 
 
-def copied_size_of(table: Table) -> int:
-    """Like `size_of`, but equal for a table and any copy. The size of a bitmap depends on where a slice begins."""
-    size = 0
-    for column in table.columns:
-        if (dtype := DTYPES.get(column.type.id)) is not None and not column.null_count:
-            size += len(column) * dtype.itemsize
-        elif all(map(_has_no_bitmaps, column.chunks)):
-            size += column.nbytes
-        else:  # `concat_arrays` does not copy a single array
-            size += pa.concat_arrays([*column.chunks, column.chunk(0)[:0]]).nbytes
-    return size
-
-
-def _has_no_bitmaps(array: Any) -> bool:
-    if isinstance(array.type, pa.FixedShapeTensorType):
-        return array.type.value_type.id in DTYPES and all(bitmap is None for bitmap in array.buffers()[:2])
-    return array.type in (pa.string(), pa.binary(), pa.large_string(), pa.large_binary()) and array.buffers()[0] is None
-
-
 def pool_for(size: int) -> Any:
     """Return the memory pool for a copy of this many bytes; None means Arrow's default."""
     return pa.system_memory_pool() if size < SMALL_BYTES else None

@@ -1,8 +1,7 @@
 """What a running task knows about its input, and the diagnostics that it collects for the driver."""
 
 import threading
-from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -35,9 +34,10 @@ class TaskContext:
         max_bytes: Output larger than this is split into blocks of `block_bytes`.
         share: For a step that needs whole blocks, the number of earlier calls in this task because the output was
             split.
-        calls_max: The limit on concurrent calls of a function by the task and its helpers, or 0 for none.
-        recorded: The calls that earlier tasks have made for these rows, by step; see `RecordedCalls.load`. A ref in
-            place of their ID would make lineage reconstruction depend on them.
+        cutoff_s: How long a slow function is called before the task hands over its other rows; None for no limit.
+        steps: The steps to run, if this is a part of a piece that was handed over; see `handover.Part`.
+        first_row: The number of rows of the piece before that part.
+        files: Where the files of that part begin.
     """
 
     number: int = 0
@@ -52,8 +52,10 @@ class TaskContext:
     block_bytes: int = 1
     max_bytes: int = 1
     share: int = 0
-    calls_max: int = 0
-    recorded: dict[int, tuple[bytes, int, bool]] | None = None
+    cutoff_s: float | None = None
+    steps: range | None = None
+    first_row: int = 0
+    files: Sequence["FileStart"] = ()
 
 
 class FileStart(NamedTuple):
@@ -101,33 +103,6 @@ def collect_diagnostics() -> Iterator[Diagnostics]:
         yield _local.notes
     finally:
         _local.notes = outer
-
-
-class DiagnosticsQueue:
-    """Holds back the skipped rows and the current file of inputs that are read ahead, until their turn comes."""
-
-    def __init__(self) -> None:
-        self._notes: Diagnostics = _local.notes
-        self._queue = deque[tuple[str, list[tuple[int | None, SkippedRecord]]]]()
-
-    @contextmanager
-    def postponing(self) -> Iterator[None]:
-        """Queue what this block records, even within another `collect_diagnostics`."""
-        notes, inner = self._notes, _local.notes
-        _local.notes = notes
-        current = notes.file, notes.skipped
-        notes.file, notes.skipped = self._queue[-1][0] if self._queue else notes.file, []
-        try:
-            yield
-        finally:
-            self._queue.append((notes.file, notes.skipped))
-            (notes.file, notes.skipped), _local.notes = current, inner
-
-    def release(self) -> None:
-        """Record the first entry of the queue, if it has one."""
-        if self._queue:
-            self._notes.file, skipped = self._queue.popleft()
-            self._notes.skipped += skipped[: SKIPPED_MAX - len(self._notes.skipped)]
 
 
 def is_collecting() -> bool:

@@ -38,11 +38,6 @@ class GroupRun:
         """The number of groups."""
         return len(self.places) - 1
 
-    def slice(self, start: int, stop: int) -> "GroupRun":
-        """Return the groups in a range of indices."""
-        places = self.places[start : stop + 1]
-        return GroupRun(self.table.slice(places[0], places[-1] - places[0]), [place - places[0] for place in places])
-
     def tables(self, first: int = 0) -> list[Table]:
         """Return a table for each group, starting at the group with index `first`."""
         return kernels.slices(self.table, self.places[first:])

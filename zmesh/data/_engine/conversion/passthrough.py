@@ -78,17 +78,6 @@ class RowInput:
         """Convert rows that the function has returned."""
         return optional_keys.keep_padding(self._padding, from_rows(rows, caller, self._restore), rows)
 
-    def with_own_cells(self, inputs: dict[str, Any], row: Any, names: Sequence[str]) -> Any:
-        """Prepare a row that another process has computed from a copy of `inputs`, so that `to_table` recognizes it.
-
-        Args:
-            names: The columns in which the function has returned the very cell that it received.
-        """
-        for name in filter(self._cells.__contains__, names):
-            if not _is_mutable(inputs[name]) or _are_equal([inputs[name]], [row[name]]):
-                dict.__setitem__(row, name, inputs[name])  # a `Padded` row must not take this for an assignment
-        return row
-
     def _restore(self, name: str, values: list[Any]) -> Column | None:
         column = self._cells[name].find(values) if name in self._cells else None
         if column is None:
@@ -250,16 +239,6 @@ def _is_mutable(value: Any) -> bool:
     if isinstance(value, np.ndarray):
         return bool(value.flags.writeable)
     return isinstance(value, list | dict)
-
-
-def have_same_cells(table: Table, other: Table) -> bool:
-    """Return whether a function would receive the same rows for two tables, whose types may differ."""
-    if table.column_names != other.column_names or optional_keys.padding(table) != optional_keys.padding(other):
-        return False
-    return all(
-        first.equals(second) or _are_equal([*column_to_cells(first)], [*column_to_cells(second)])  # NaN is unequal
-        for first, second in zip(table.columns, other.columns, strict=True)
-    )
 
 
 def _are_equal(values: list[Any], others: list[Any]) -> bool:

@@ -2,7 +2,8 @@
 
 If the steps produce more than a block, the task stops early and reports the row from which the next task resumes. Each
 block is thus the result of one task, and lineage reconstruction can recompute it. The exception is the output of a
-single call, which cannot be paused: if it is too large, the task splits it and stores the extra blocks itself.
+single call, which cannot be paused: if it is too large, the task splits it and stores the extra blocks itself. So
+does a task that ends at a cutoff, whose position depends on timing.
 """
 
 import bisect
@@ -24,6 +25,7 @@ from zmesh.data._engine.base import allocators
 from zmesh.data._engine.base.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.base.task_context import (
     ColumnReports,
+    FileStart,
     TaskContext,
     collect_diagnostics,
     column_reports,
@@ -32,16 +34,14 @@ from zmesh.data._engine.base.task_context import (
 from zmesh.data._engine.computation import kernels
 from zmesh.data._engine.computation.queries import Query, computed
 from zmesh.data._engine.execution import missing_columns
-from zmesh.data._engine.execution.read_ahead import barriers, fenced
-from zmesh.data._engine.execution.rehearsal import Rehearsal
-from zmesh.data._engine.execution.shared_calls import store_recorded
+from zmesh.data._engine.execution.cutoff import Cutoff, Gate, Leftover
 from zmesh.data._engine.operators.steps import (
-    FILTER,
     FIRST_ROWS,
     GROWTH,
     BatchStep,
-    RowStep,
     Step,
+    UdfStep,
+    gathers_after,
 )
 from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.pieces import Block, LazyTable
@@ -59,7 +59,8 @@ class TaskResult:
         rest: The row of the piece from which another task must resume, or None if the piece is finished.
         seconds: The duration of the task.
         skipped, warnings, divisions, columns, fallbacks: See `Diagnostics`.
-        recorded: `TaskContext.recorded` for the task that resumes the piece, with refs in place of IDs.
+        leftovers: What the task has left for each step, in their order, if it has ended at a cutoff.
+        files: Where the files of those rows begin.
     """
 
     blocks: Sequence[Block]
@@ -70,7 +71,8 @@ class TaskResult:
     divisions: Sequence[tuple[int, str, bool]] = ()
     columns: ColumnReports = field(default_factory=dict)
     fallbacks: Sequence[tuple[str, str]] = ()
-    recorded: dict[int, tuple[Any, int, bool]] | None = None
+    leftovers: Sequence[Leftover] = ()
+    files: Sequence[FileStart] = ()
 
 
 class _BufferedTable(NamedTuple):
@@ -87,7 +89,7 @@ class _ChainInput:
     Attributes:
         output_bytes: The size of what the chain has buffered or produced so far.
         rest: The row from which another task must resume, or None if all input was consumed.
-        unfenced_steps: The first steps, as far as they process each table at once. They can be rehearsed.
+        cutoff: None if the task may not hand over rows.
     """
 
     def __init__(
@@ -107,11 +109,8 @@ class _ChainInput:
         has_udf = any(step.is_udf for step in steps)
         self._may_stop = has_udf or task.reads
         self._may_slice = has_udf and bool(batch_size) and not (first_step is not None and first_step.gathers)
-        # Where a block ends must not depend on which batches a helper has computed; see shared_calls.py.
-        has_helpers = any(step.shares_batches for step in steps)
-        self._size_of = allocators.copied_size_of if has_helpers else allocators.size_of
-        self._task = task
-        self.unfenced_steps: list[Step] = []
+        self._has_batches = task.has_batches
+        self.cutoff: Cutoff | None = None
         self.output_bytes = 0
         self.rest: int | None = None
 
@@ -119,37 +118,34 @@ class _ChainInput:
         skip_rows = self._start  # earlier tasks have already processed these
         fed_rows = 0
         slice_rows = max(self._first_slice_rows, self._batch_rows)
-        tables = Rehearsal(computed(self._tables) if self._may_slice else self._tables, self.unfenced_steps, self._task)
-        for table in tables:
+        for table in computed(self._tables) if self._may_slice else self._tables:
             if skip_rows and skip_rows >= len(table):
                 skip_rows -= len(table)
                 continue
-            yield from barriers()
-            if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._stop_at_bytes:
+            if (self._may_stop or isinstance(table, LazyTable | Query)) and self._is_full:
                 self.rest = self._start + fed_rows
                 return
             remaining = table.load() if isinstance(table, LazyTable) else table
             remaining, skip_rows = remaining.slice(skip_rows) if skip_rows else remaining, 0
-            if fed_rows:
-                # A table that takes several slices has enough calls of its own.
-                table_rows_max = self._whole_batches(slice_rows * GROWTH) if self._may_slice else math.inf
-                fitting = self._free_bytes * fed_rows / (self.output_bytes + 1)
-                remaining = tables.rehearse(remaining, fitting, table_rows_max)
             if not self._may_slice:
                 fed_rows += len(remaining)
                 yield remaining
                 continue
             while len(remaining):
-                yield from barriers()
-                if self.output_bytes >= self._stop_at_bytes:
+                if self._is_full:
                     self.rest = self._start + fed_rows
                     return
                 slice_rows = self._next_slice_rows(slice_rows, fed_rows)
                 yield remaining.slice(0, slice_rows)
                 fed_rows += min(slice_rows, len(remaining))
                 remaining = remaining.slice(slice_rows)
-            if not tables.has_partial_batch:  # otherwise the end of the piece would add a call
-                yield from barriers()  # the source may reuse this table's arrays for the next
+
+    @property
+    def _is_full(self) -> bool:
+        if self.cutoff is None or not self.cutoff.is_reached:
+            return self.output_bytes >= self._stop_at_bytes
+        # Tables that are a batch each must not be handed over, because they would be joined.
+        return self._has_batches or self.output_bytes + self.cutoff.kept_bytes >= self._stop_at_bytes
 
     def gathered(self, tables: Iterable[Table | Frame]) -> Iterator[Any]:
         """Yield all rows as one table, or as block-sized tables if that would be too large. Update `output_bytes`."""
@@ -170,10 +166,10 @@ class _ChainInput:
 
     def _split_if_large(self, table: Table | Frame) -> Iterator[tuple[Any, int]]:
         """Yield (table, size in bytes), or several such slices if it is too large. A single row is never split."""
-        size = self._size_of(table) if hasattr(table, "column_names") else table.estimated_size()
+        size = allocators.size_of(table) if hasattr(table, "column_names") else table.estimated_size()
         if size > self._max_bytes:
             table = kernels.as_table(table)
-            size = self._size_of(table) - self._size_of(table.slice(0, 0))  # exclude the dictionaries
+            size = allocators.size_of(table) - allocators.size_of(table.slice(0, 0))  # exclude the dictionaries
         if size <= self._max_bytes or len(table) < 2:
             yield table, size
             return
@@ -217,12 +213,17 @@ def run_chain(
         keeps: Store the last block too, and return None in its place.
     """
     started_at = time.perf_counter()
-    source = _ChainInput(tables, steps, task, rows_max)
+    indices = range(len(steps)) if task.steps is None else task.steps
+    source = _ChainInput(tables, steps[indices.start : indices.stop], task, rows_max)
+    if task.cutoff_s is not None:
+        source.cutoff = Cutoff(task.cutoff_s, task.block_bytes, _store_replicated, lambda: source.output_bytes)
+    gates: list[Gate] = []
     outputs: list[Block] = []
     last = None
     with collect_diagnostics() as diagnostics:
+        diagnostics.files += task.files
         try:
-            for table in _apply_steps(source, steps, task, rows_max):
+            for table in _apply_steps(source, steps, indices, task, rows_max, gates):
                 if last is not None:
                     outputs.append(_store_replicated(last))
                 last = blocks.compact(table)
@@ -231,12 +232,18 @@ def run_chain(
                 with suppress(AttributeError):  # it may be a frozen dataclass
                     error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
             raise
-    assert last is not None
-    if diagnostics.skipped and not (outputs or len(last)):
+        finally:
+            cutoff, source.cutoff = source.cutoff, None  # a cycle would keep the input alive
+    leftovers = [gate.leftover() for gate in gates] if cutoff is not None and cutoff.is_reached else []
+    if diagnostics.skipped and not (outputs or leftovers or (last is not None and len(last))):
         report_caught("all rows of a block were skipped because of errors")
-    outputs.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))
+    if last is not None and (keeps or leftovers):
+        outputs.append(_store_replicated(last))
+        last = None
+    elif last is not None:
+        outputs.append(Block(None, len(last), allocators.size_of(last), last.schema))
     seconds = time.perf_counter() - started_at
-    return None if keeps else last, TaskResult(
+    return last, TaskResult(
         outputs,
         source.rest,
         seconds,
@@ -245,37 +252,56 @@ def run_chain(
         [*diagnostics.divisions],
         diagnostics.columns,
         [*diagnostics.fallbacks.items()],
-        None if source.rest is None else store_recorded(steps),
+        leftovers,
+        diagnostics.files if leftovers else (),
     )
 
 
-def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, rows_max: int | None) -> Iterator[Any]:
-    """Connect the steps, and return an iterator over the output tables. There is always at least one."""
+def _apply_steps(
+    source: _ChainInput,
+    steps: Sequence[Step],
+    indices: range,
+    task: TaskContext,
+    rows_max: int | None,
+    gates: list[Gate],
+) -> Iterator[Any]:
+    """Connect the steps with these indices, add their gates to `gates`, and return the output tables.
+
+    There is at least one table, unless the task ends at a cutoff.
+    """
     stream: Iterable[Any] = source
-    for number, (previous, step) in enumerate(zip([None, *steps], steps, strict=False)):
-        # If a row function returns a key for only some rows, a slice of its output may lack that column. A built-in
-        # step that follows therefore receives the whole block.
-        is_uneven = isinstance(previous, RowStep) and previous.kind != FILTER and not step.is_udf and rows_max is None
+    cutoff = source.cutoff
+    if task.steps is not None:
+        is_shifted = any(step.shifts for step in steps[: indices.start])
+        task = replace(task, start=task.first_row + task.start, is_shifted=is_shifted)
+    for number in range(len(steps))[indices.start : indices.stop]:
+        step, previous = steps[number], steps[number - 1] if number else None
+        takes_blocks = step.gathers or (gathers_after(previous, step) and rows_max is None)
         if previous is None and task.has_batches:
             stream = (batch for table in source for batch in source.gathered([table]))
-        elif step.gathers or is_uneven:
+        elif takes_blocks:
             stream = source.gathered(stream)
         elif previous is None and rows_max is None and not any(other.is_udf for other in steps):
             stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, task.block_bytes))
+        if cutoff is not None and (takes_blocks or step.is_udf):
+            gates.append(Gate(cutoff, number, task.start, takes_groups=step.is_divisible and not step.rows_per_call))
+            if isinstance(step, UdfStep) and step.is_divisible:
+                step = replace(step, gate=gates[-1])
+            else:
+                stream = gates[-1].tables(computed(stream))
         if step.groups:
             stream = _coalesce_queries(stream, task.block_bytes)
         if step.fills:
             stream = missing_columns.fill(computed(stream), step, number)
         stream = step.run(stream, task)
-        if step.gathers or is_uneven or task.has_batches or (step.is_udf and not step.may_share_calls):
-            stream = fenced(stream)  # these would not pass on a barrier
-        elif len(source.unfenced_steps) == number:
-            source.unfenced_steps.append(step)
-        task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
+        task = replace(task, is_shifted=True) if step.shifts and number < len(steps) - 1 else task
     stream = map(kernels.as_table, computed(stream))
-    if steps and steps[-1].whole:
-        return stream
-    return source.gathered(stream if rows_max is None else _limit(stream, rows_max, source))
+    if not (len(steps) - 1 in indices and steps[-1].whole):
+        stream = source.gathered(stream if rows_max is None else _limit(stream, rows_max, source))
+    if cutoff is not None and task.steps is None:
+        gates.append(Gate(cutoff, len(steps), 0))
+        stream = gates[-1].tables(stream)
+    return iter(stream)
 
 
 def coalesce_tables(tables: Iterable[Table | Frame], target_bytes: int) -> Iterator[Table | Frame]:

@@ -25,7 +25,7 @@ from zmesh.data._engine.operators.options import Resources
 from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.optimizer import Chain, fuse, streamed_joins
 from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
-from zmesh.data._engine.optimizer.shared_plans import optimize_shared
+from zmesh.data._engine.optimizer.shared_plans import has_udf_expression, optimize_shared
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -108,7 +108,7 @@ def _execute(
         source, chains = fuse(node, settings.cpus)
         settings.modules = max(settings.modules, modules_to_preload(source, chains), key=len)
         sizes = _size_hints(chains, settings, allow_few_blocks)
-        if isinstance(source, Read) and rows_max is None:
+        if isinstance(source, Read) and source.guess is not None and rows_max is None and not has_udf_expression(node):
             speculated = _run_speculatively(source, chains, settings, sizes, retains_blocks or allow_few_blocks)
             if speculated is not None:
                 while speculated:

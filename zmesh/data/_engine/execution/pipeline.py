@@ -10,9 +10,10 @@ from zmesh._api import internal
 from zmesh.data._engine.base.aliases import SkippedRecord
 from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.execution.chain import TaskResult
+from zmesh.data._engine.execution.handover import CUTOFF_S, Handover
 from zmesh.data._engine.execution.missing_columns import ColumnTracker
 from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, OperatorStats, SourceWarnings
-from zmesh.data._engine.execution.scheduler import Assignment, OutputSlot, Scheduler, Stage
+from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
@@ -42,6 +43,33 @@ from zmesh.exceptions import (
 )
 
 
+def _handover_workers(chain: Chain, settings: RunSettings) -> int:
+    """Return `Stage.workers`."""
+    if chain.keeps_blocks or not any(step.is_divisible for step in chain.steps) or not settings.may_hand_over:
+        return 0
+    return chain.resources.parallelism(settings.cpus if chain.resources.pool else settings.task_cpus_max())
+
+
+class _ActorSplitter:
+    """Splits the first blocks for an actor pool at batch boundaries, in case there are fewer blocks than actors."""
+
+    def __init__(self, chains: list[Chain], cpus: int) -> None:
+        self._chains, self._cpus = chains, cpus
+        self._large_blocks_seen = [0] * len(chains)  # per stage, the input blocks with more than one batch
+
+    def split(self, stage: int, block: Block) -> list[Block]:
+        """Return the inputs of a stage for one block."""
+        chain = self._chains[stage] if stage < len(self._chains) else None
+        if chain is None or chain.resources.pool is None:
+            return [block]
+        if chain.steps[0].gathers or chain.keeps_blocks or not block.rows:
+            return [block]
+        actors = chain.resources.parallelism(self._cpus)
+        self._large_blocks_seen[stage] += block.rows > chain.min_rows
+        parts = -(-TASKS_IN_FLIGHT * actors // max(1, self._large_blocks_seen[stage])) if actors > 1 else 1
+        return block.split(parts, chain.min_rows or 1)
+
+
 class Pipeline:
     """One streaming execution of consecutive chains.
 
@@ -63,7 +91,6 @@ class Pipeline:
         keeps_order: bool = False,
     ) -> None:
         self._chains, self._columns = chains, [ColumnTracker() for _ in chains]
-        self._large_blocks_seen = [0] * len(chains)  # per stage, the input blocks with more than one batch
         self._pieces, self._settings, self._source_name = pieces, settings, source.name if source else ""
         self._warnings, self._may_skip = source.warnings if source else SourceWarnings(), may_skip
         row_limits = [None] * (len(chains) - 1) + [rows_max]  # the limit applies only to the output of the last chain
@@ -71,20 +98,23 @@ class Pipeline:
             (ActorPool if chain.resources.pool else TaskPool)(chain, settings, row_limit)
             for chain, row_limit in zip(chains, row_limits, strict=True)
         ]
+        stages = [
+            Stage(worker.slots, chain.min_rows, _handover_workers(chain, settings) if row_limit is None else 0)
+            for worker, chain, row_limit in zip(self._workers, chains, row_limits, strict=True)
+        ]
+        self._splitter = _ActorSplitter(chains, settings.cpus)
         self._scheduler = Scheduler(
-            [
-                Stage(worker.slots, chain.min_rows, worker.calls_max)
-                for worker, chain in zip(self._workers, chains, strict=True)
-            ],
+            stages,
             settings.budget_bytes,
             keeps_order=keeps_order or settings.keeps_order,
             window=None if rows_max is None else 1,
+            looks_ahead=source is not None and stages[0].workers > 1,
+            split=self._splitter.split,
         )
         self._finished_source_tasks = 0
         self._is_paused = False  # the consumer is not asking for blocks, so more hosts would not help
         self._has_row_limit = rows_max is not None  # a finished block may suffice, so yield it before submitting more
         self._calls: dict[Any, tuple[Any, Assignment]] = {}  # {ref of a TaskResult: (ref of its block, assignment)}
-        self._recorded: dict[OutputSlot, Any] = {}  # `TaskResult.recorded`, until the next task has ended
         self._divisions: dict[tuple[int, str], bool] = {}  # see record_division
         self._stats = [OperatorStats(chain.name) for chain in chains]
         # The first tasks also read the source. Names such as "read" and "read_csv: columns" already say so.
@@ -167,7 +197,7 @@ class Pipeline:
         self._scheduler.budget_bytes = self._settings.budget_bytes
         startup_refs = []
         for worker, stage in zip(self._workers, self._scheduler.stages, strict=True):
-            startup_refs += worker.grow(bool(stage.waiting) and stage.running >= stage.slots)
+            startup_refs += worker.grow(bool(stage.waiting or stage.continuations) and stage.running >= stage.slots)
             stage.slots = worker.slots
         return startup_refs
 
@@ -183,35 +213,46 @@ class Pipeline:
                 if piece is None:
                     scheduler.end()
                 elif piece.load is pass_through and len(piece.blocks) == 1 and self._chains[0].resources.pool:
-                    for block in self._split_for_actors(0, piece.blocks[0]):
+                    for block in self._splitter.split(0, piece.blocks[0]):
                         scheduler.add(Piece.of(block))
                 else:
                     scheduler.add(piece)
             assignment = scheduler.start()
             if assignment is None:
-                for worker, stage in zip(self._workers, scheduler.stages, strict=True):
-                    if stage.input_ended and not (stage.waiting or stage.continuations):
-                        worker.lend_idle()
                 return
             items = [Piece.of(item) if isinstance(item, Block) else item for item in assignment.items]
             parts, refs = pack_pieces(items)
-            recorded = self._recorded.get(assignment.slot, {})
-            task = TaskContext(
-                assignment.number,
-                assignment.part,
-                assignment.row,
-                items[0].origin,
-                not refs,
-                first=assignment.first,
-                calls_max=scheduler.stages[assignment.stage].calls_per_task,
-                recorded={index: (ref.binary(), count, state) for index, (ref, count, state) in recorded.items()},
-                is_single_task=items[0].is_single_task,
-                has_batches=items[0].has_batches,
-                block_bytes=self._settings.block_bytes,
-                max_bytes=self._settings.max_bytes(sum(item.bytes for item in items)),
-            )
+            task = self._context_of(assignment, items, reads=not refs)
             block, result = self._workers[assignment.stage].submit(parts, task, refs)
             self._calls[result] = block, assignment
+
+    def _context_of(self, assignment: Assignment, items: list[Piece], *, reads: bool) -> TaskContext:
+        stage = self._scheduler.stages[assignment.stage]
+        task = TaskContext(
+            assignment.number,
+            assignment.part,
+            assignment.row,
+            items[0].origin,
+            reads,
+            first=assignment.first,
+            is_single_task=items[0].is_single_task,
+            has_batches=items[0].has_batches,
+            block_bytes=self._settings.block_bytes,
+            max_bytes=self._settings.max_bytes(sum(item.bytes for item in items)),
+            cutoff_s=CUTOFF_S if stage.may_hand_over else None,
+        )
+        if assignment.handover is None:
+            return task
+        handover, part = assignment.handover
+        piece = stage.handovers[handover][0].items[0]
+        return replace(
+            task,
+            origin=piece.origin if isinstance(piece, Piece) else "",
+            cutoff_s=part.cutoff_s,
+            steps=range(part.start, part.stop),
+            first_row=part.first_row,
+            files=handover.files_of(part),
+        )
 
     def _collect_results(self, ready: list[Any]) -> None:
         """Report finished tasks to the scheduler. Those in `ready` are known to have finished."""
@@ -220,7 +261,6 @@ class Pipeline:
             calls = api.wait(calls, num_returns=len(calls), timeout=0)[0]
         for ref in calls:
             block_ref, assignment = self._calls[ref]
-            self._recorded.pop(assignment.slot, None)
             try:
                 result: TaskResult = api.get(ref)
             except Exception as error:
@@ -238,11 +278,8 @@ class Pipeline:
                 empty = concat_tables([])
                 result = TaskResult([Block(api.put(empty), 0, 0, empty.schema)], None, 0.0, [(None, entry)])
             del self._calls[ref]
-            if result.recorded:
-                self._recorded[assignment.slot] = result.recorded
-            self._finished_source_tasks += not assignment.stage
+            self._finished_source_tasks += not (assignment.stage or assignment.handover)
             self._workers[assignment.stage].done(ref, result)
-            self._stats[assignment.stage].add(result)
             self._check_divisions(result)
             self._columns[assignment.stage].add(result.columns)
             for warning in result.warnings:
@@ -260,21 +297,16 @@ class Pipeline:
                 replace(output, ref=output.ref or block_ref, lineage_refs=lineage_refs, origin=origin)
                 for output in result.blocks
             ]
-            self._scheduler.done(
-                assignment,
-                [part for output in outputs for part in self._split_for_actors(assignment.stage + 1, output)],
-                result.rest,
-            )
-
-    def _split_for_actors(self, stage: int, block: Block) -> list[Block]:
-        """Split the first blocks for an actor pool at batch boundaries, in case there are fewer blocks than actors."""
-        chain = self._chains[stage] if stage < len(self._chains) else None
-        if chain is None or chain.resources.pool is None or chain.steps[0].gathers or not block.rows:
-            return [block]
-        actors = chain.resources.parallelism(self._settings.cpus)
-        self._large_blocks_seen[stage] += block.rows > chain.min_rows
-        parts = -(-TASKS_IN_FLIGHT * actors // max(1, self._large_blocks_seen[stage])) if actors > 1 else 1
-        return block.split(parts, chain.min_rows or 1)
+            leftovers = [
+                replace(leftover, blocks=[replace(block, origin=origin) for block in leftover.blocks])
+                for leftover in result.leftovers
+            ]
+            handover = None
+            if leftovers and assignment.handover is None:
+                steps = self._chains[assignment.stage].steps
+                handover = Handover(steps, result.files, self._settings.block_bytes, assignment.part + 1)
+            finished = self._scheduler.done(assignment, outputs, result.rest, leftovers, handover)
+            self._stats[assignment.stage].add(result, finished)
 
     def _check_divisions(self, result: TaskResult) -> None:
         """Raise a SchemaError if a division has dropped remainders in one block and kept them in another."""

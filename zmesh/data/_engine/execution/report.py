@@ -1,7 +1,7 @@
 """Execution statistics, and their display in the status line, the dashboard and `Dataset.stats()`."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,6 +12,7 @@ from zmesh._base.status_line import StatusLine
 from zmesh.data._engine.base.aliases import SkippedRecord
 from zmesh.data._engine.base.task_context import SKIPPED_MAX, WARNINGS_MAX, collect_diagnostics
 from zmesh.data._engine.execution.chain import TaskResult
+from zmesh.data._engine.tables.pieces import Block
 from zmesh.util.metrics import Gauge
 
 REFRESH_INTERVAL_S = 1.0  # seconds between updates of the status line and dashboard; shorter runs are not shown
@@ -69,11 +70,11 @@ class OperatorStats:
     parts: list[int] = field(default_factory=list)
     fallbacks: dict[str, str] = field(default_factory=dict)
 
-    def add(self, result: TaskResult) -> None:
-        """Add the result of a task."""
+    def add(self, result: TaskResult, blocks: Sequence[Block]) -> None:
+        """Add the result of a task, and the output blocks that are finished with it."""
         self.tasks += 1
-        self.rows += sum(block.rows for block in result.blocks)
-        self.bytes += sum(block.bytes for block in result.blocks)
+        self.rows += sum(block.rows for block in blocks)
+        self.bytes += sum(block.bytes for block in blocks)
         self.seconds += result.seconds
         self.longest = max(self.longest, result.seconds)
         self.fallbacks.update(result.fallbacks)

@@ -5,9 +5,12 @@ output of a stage is queued for the next. `Pipeline` calls `start`, submits that
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
+
+from zmesh.data._engine.execution.cutoff import Leftover
+from zmesh.data._engine.execution.handover import Handover, Part
 
 INITIAL_ESTIMATE_BYTES = 64 << 20  # the assumed output size of a task until one in its stage has finished
 
@@ -38,6 +41,7 @@ class Assignment:
 
     Attributes:
         first: The number of input rows of the stage before these items, or None if it is unknown.
+        handover: Set if the items are a part of a piece whose own task has ended at a cutoff.
     """
 
     stage: int
@@ -47,6 +51,7 @@ class Assignment:
     part: int = 0
     row: int = 0
     first: int | None = None
+    handover: tuple[Handover, Part] | None = None
 
 
 @dataclass(slots=True)
@@ -56,9 +61,10 @@ class Stage:
     Attributes:
         slots: The maximum number of concurrent tasks. It rises as an actor pool grows.
         min_rows: Smaller inputs are combined until they have this many rows.
-        calls_max: The limit on concurrent calls of a function by the tasks and their helpers together, or 0 for none.
+        workers: The number of tasks that can run at once, if slow ones may hand over rows, and otherwise 0.
         waiting: The queued inputs.
-        continuations: Assignments that resume a piece whose previous task stopped at a full block.
+        continuations: Assignments that resume a piece whose previous task stopped at a full block or a cutoff.
+        handovers: The pieces whose task ended at a cutoff, with its assignment and the row at which to resume later.
         running: The number of running tasks.
         outputs: A slot for each started input whose output has not been fully forwarded, in input order.
         largest: The size in bytes of the largest output of one task so far.
@@ -69,9 +75,10 @@ class Stage:
 
     slots: int
     min_rows: int = 0
-    calls_max: int = 0
+    workers: int = 0
     waiting: deque[Any] = field(default_factory=deque)
     continuations: list[Assignment] = field(default_factory=list)
+    handovers: dict[Handover, tuple[Assignment, int | None]] = field(default_factory=dict)
     running: int = 0
     outputs: deque[OutputSlot] = field(default_factory=deque)
     largest: int = 0
@@ -80,13 +87,14 @@ class Stage:
     input_ended: bool = False
 
     @property
-    def calls_per_task(self) -> int:
-        """The share of `calls_max` for a task that has just started. It never shrinks, so the shares stay within it."""
-        if not self.calls_max:
-            return 0
-        if not self.input_ended:
-            return 1
-        return max(1, self.calls_max // (self.running + len(self.waiting) + len(self.continuations)))
+    def may_hand_over(self) -> bool:
+        """Whether a task that has just started may hand over rows. That only pays if workers may become idle."""
+        return self.workers > 1 and (self.count <= self.slots or self.input_ended)
+
+    @property
+    def workers_per_piece(self) -> float:
+        """The share of the workers for each unfinished piece."""
+        return self.workers / sum(not slot.is_done for slot in self.outputs)
 
 
 class Scheduler:
@@ -97,11 +105,21 @@ class Scheduler:
         budget_bytes: The limit on the total size of existing blocks and the expected output of running tasks.
         keeps_order: Deliver blocks in the order of the pieces, instead of as soon as they are ready.
         window: The initial limit on concurrent pieces, which doubles whenever one finishes; None for no limit.
+        looks_ahead: Pieces cost nothing to request, so request enough to know which tasks are the last ones.
+        split: Takes the index of a stage and a block for it, and returns the inputs to queue instead.
     """
 
     def __init__(
-        self, stages: Sequence[Stage], budget_bytes: int, *, keeps_order: bool = True, window: int | None = None
+        self,
+        stages: Sequence[Stage],
+        budget_bytes: int,
+        *,
+        keeps_order: bool = True,
+        window: int | None = None,
+        looks_ahead: bool = False,
+        split: Callable[[int, Any], Sequence[Sized]] = lambda stage, block: [block],
     ) -> None:
+        self._looks_ahead, self._split = looks_ahead, split
         self.stages = stages
         self.budget_bytes, self._keeps_order, self._window = budget_bytes, keeps_order, window
         self._buffered_bytes = 0  # blocks that are produced but not consumed, including the inputs of running tasks
@@ -122,8 +140,8 @@ class Scheduler:
     def needs_input(self) -> bool:
         """Return whether the first stage needs another piece before it can start a task."""
         first = self.stages[0]
-        may_have_spare_calls = first.count + len(first.waiting) < first.calls_max
-        return not first.input_ended and (may_have_spare_calls or not self._is_ready(first))
+        may_be_last = self._looks_ahead and len(first.waiting) <= first.workers
+        return not first.input_ended and (may_be_last or not self._is_ready(first))
 
     def add(self, piece: Any) -> None:
         """Add the next piece."""
@@ -141,6 +159,7 @@ class Scheduler:
         """
         is_stuck = not self.running and not self._out
         expected = sum(stage.running * (stage.largest or INITIAL_ESTIMATE_BYTES) for stage in self.stages)
+        expected += sum(handover.bytes for stage in self.stages for handover in stage.handovers)
         for index in reversed(range(len(self.stages))):
             stage = self.stages[index]
             if not (stage.continuations or self._is_ready(stage)):
@@ -154,26 +173,62 @@ class Scheduler:
                 return self._next_assignment(index)
         return None
 
-    def done(self, assignment: Assignment, blocks: Sequence[Sized], rest: int | None) -> None:
-        """Record the output of a task.
+    def done(
+        self,
+        assignment: Assignment,
+        blocks: Sequence[Any],
+        rest: int | None,
+        leftovers: Sequence[Leftover] = (),
+        handover: Handover | None = None,
+    ) -> list[Any]:
+        """Record the output of a task, and return the output blocks of its stage that are finished with it.
 
         Args:
             rest: The row from which another task must resume, or None if the items are finished.
+            leftovers: What the task has left, if it has ended at a cutoff.
+            handover: Takes them, unless the task belongs to one already.
         """
         stage = self.stages[assignment.stage]
         stage.running -= 1
-        size = sum(block.bytes for block in blocks)
-        stage.largest = max(stage.largest, size)
-        assignment.slot.blocks.extend(blocks)
-        self._buffered_bytes += size
-        if rest is None:
-            assignment.slot.is_done = True
-            self._buffered_bytes -= sum(item.bytes for item in assignment.items) if assignment.stage else 0
-            if self._window is not None:
-                self._window *= 2
+        stored = [*blocks, *(block for leftover in leftovers for block in leftover.blocks)]
+        stage.largest = max(stage.largest, sum(block.bytes for block in stored))
+        finished = [] if assignment.handover else [*blocks]
+        if assignment.handover is not None:
+            handover, part = assignment.handover
+            parts = handover.done(part, blocks, leftovers, rest, stage.workers_per_piece)
+            finished += self._continue(stage, handover, parts)
+        elif handover is not None:
+            stage.handovers[handover] = assignment, rest
+            finished += self._continue(stage, handover, handover.begin(leftovers, stage.workers_per_piece))
         else:
-            stage.continuations.append(replace(assignment, part=assignment.part + 1, row=rest))
+            self._resume(assignment, assignment.part + 1, rest)
+        assignment.slot.blocks.extend(finished)
+        self._buffered_bytes += sum(block.bytes for block in finished)
         self._forward_blocks()
+        return finished
+
+    def _continue(self, stage: Stage, handover: Handover, parts: list[Part]) -> Sequence[Sized]:
+        """Queue the next parts of a piece that was handed over, and return its finished blocks."""
+        assignment, rest = stage.handovers[handover]
+        stage.continuations += [
+            replace(assignment, items=part.items, part=part.number, row=part.skipped_rows, handover=(handover, part))
+            for part in parts
+        ]
+        finished = handover.take()
+        if handover.is_finished:
+            del stage.handovers[handover]
+            self._resume(assignment, handover.next_number, rest)
+        return finished
+
+    def _resume(self, assignment: Assignment, part: int, rest: int | None) -> None:
+        """Queue a task for the rest of a piece, or mark the piece as finished."""
+        if rest is not None:
+            self.stages[assignment.stage].continuations.append(replace(assignment, part=part, row=rest))
+            return
+        assignment.slot.is_done = True
+        self._buffered_bytes -= sum(item.bytes for item in assignment.items) if assignment.stage else 0
+        if self._window is not None:
+            self._window *= 2
 
     def take(self) -> Any:
         """Return the next output block, or None if it is not ready."""
@@ -221,7 +276,7 @@ class Scheduler:
     def _next_assignment(self, index: int) -> Assignment:
         stage = self.stages[index]
         if stage.continuations:  # earliest first, because the output of later pieces is waiting for it
-            assignment = min(stage.continuations, key=lambda continuation: continuation.number)
+            assignment = min(stage.continuations, key=_urgency)
             stage.continuations.remove(assignment)
             return assignment
         items = [stage.waiting.popleft()]
@@ -242,7 +297,10 @@ class Scheduler:
             is_last = index == len(self.stages) - 1
             following = self._out if is_last else self.stages[index + 1].waiting
             for slot in list(stage.outputs):
-                following.extend(slot.blocks)
+                for block in slot.blocks:
+                    views = self._split(index + 1, block)
+                    following.extend(views)
+                    self._buffered_bytes += sum(view.bytes for view in views) - block.bytes  # sizes are rounded
                 slot.blocks.clear()
                 if slot.is_done:
                     stage.outputs.remove(slot)
@@ -250,3 +308,8 @@ class Scheduler:
                     break
             if not is_last and stage.input_ended and not (stage.waiting or stage.outputs):
                 self.stages[index + 1].input_ended = True
+
+
+def _urgency(assignment: Assignment) -> tuple[int, int]:
+    """Order continuations by their piece, and then by their step: the later, the sooner its input leaves memory."""
+    return assignment.number, 0 if assignment.handover is None else -assignment.handover[1].start

@@ -108,10 +108,9 @@ class RunSettings:
         return tasks >= sum(self._node_cpus.values()) < self._cpus_limit
 
     @property
-    def may_use_idle_workers(self) -> bool:
-        """Whether there are several CPUs, and the execution may use them all."""
-        has_others = self.task_cpus_max() > 1 and not internal.node_info().is_in_process
-        return has_others and self._cpus_limit == math.inf and not self._options
+    def may_hand_over(self) -> bool:
+        """Whether a slow task may hand over rows. A block that `max_errored_blocks` drops must be a whole one."""
+        return not (self.errors_left or internal.node_info().is_in_process)
 
     def task_cpus_max(self) -> int:
         """Return the number of CPUs for which to queue tasks. Pools see those tasks, and start hosts for them."""

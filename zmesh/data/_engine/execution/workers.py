@@ -1,10 +1,9 @@
 """The two ways to run a chain: `TaskPool` for functions and `ActorPool` for classes. Both have the same methods."""
 
-import gc
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -17,15 +16,11 @@ from zmesh.data._engine.base import allocators
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.execution.chain import TaskResult, count_live_hosts, run_chain
-from zmesh.data._engine.execution.chunks import Chunk, StepMemory, memories_of
 from zmesh.data._engine.execution.dependencies import libraries_of
-from zmesh.data._engine.execution.idle_actors import BorrowedActors, Loan, lend
-from zmesh.data._engine.execution.outcomes import OutOfTurnError
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
 )
-from zmesh.data._engine.execution.shared_calls import sharing_calls
 from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.tables.pieces import (
@@ -50,18 +45,13 @@ class ChainActor:
         self._lock = threading.Lock()
         allocators.reset()
 
-    def work(self, parts: Any, task: TaskContext, *tables: Table, loans: Sequence[Any] = ()) -> Any:
-        """Like `ChainFunction`. `loans` has the ref of a `Loan` if other actors may help."""
+    def work(self, parts: Any, task: TaskContext, *tables: Table) -> Any:
+        """Like `ChainFunction`."""
         with self._lock:
             if not self._is_instantiated:
                 self._steps = tuple(step.instantiate() for step in self._steps)
                 self._is_instantiated = True
-        if isinstance(parts, Chunk):
-            return parts.run(self._steps, StepMemory(), is_helper=True), None
-        # The instance's variables are not watched, because any actor of a pool may get any rows.
-        memories = {0: StepMemory()} if loans and self._steps[0].may_share_calls else {}
-        with sharing_calls(self._steps, task, partial(BorrowedActors, *loans), memories):
-            return run_chain(self._steps, load_pieces(parts, tables), task, self._rows_max, keeps=self._keeps)
+        return run_chain(self._steps, load_pieces(parts, tables), task, self._rows_max, keeps=self._keeps)
 
 
 @dataclass(slots=True, eq=False)
@@ -72,29 +62,15 @@ class ChainFunction:
     rows_max: int | None
     __preload__: tuple[str, ...]
     has_run: bool = False  # set in the worker, which caches the function for later tasks
-    helper_retries: int | None = None  # None if other workers may not take over calls; see shared_calls.py
-    memories: dict[int, StepMemory] | None = None  # set in the worker
 
     def __call__(self, parts: Any, task: TaskContext, *tables: Table) -> Any:
-        """Run the steps over pieces, and return the block and its `TaskResult`. A helper gets a `Chunk` instead."""
+        """Run the steps over pieces, and return the block and its `TaskResult`."""
         if not self.has_run:
             self.has_run = True
             allocators.reset()
-        if self.helper_retries is None:
-            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
-        if self.memories is None:
-            self.memories = memories_of(self.steps)
-        if isinstance(parts, Chunk):
-            return parts.run_without_trace(self.steps, self.memories[parts.step]), None
-        if internal.is_second_run():  # its variables are still watched, for the next task
-            task = replace(task, calls_max=1, recorded=None)
-        try:
-            with sharing_calls(self.steps, task, partial(internal.HelperTasks, self.helper_retries), self.memories):
-                return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
-        except OutOfTurnError:
-            internal.request_second_run()
-        gc.collect()  # the frames of the error hold refs, which would keep this worker alive
-        return None, None
+        if task.cutoff_s is not None and not internal.is_first_attempt():
+            task = replace(task, cutoff_s=None)  # a lost block must be recomputed whole, however long that takes
+        return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
 
 
 class TaskPool:
@@ -104,13 +80,8 @@ class TaskPool:
         libraries = libraries_of(chain)
         options = settings.options_for(dict(chain.resources.options), has_libraries=bool(libraries))
         decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
-        may_share = chain.resources.limit != 1 and rows_max is None and settings.may_use_idle_workers
-        # Sharing may repeat a failed call, and a helper has no timeout.
-        retries = options.get("max_retries", TASK_RETRIES) or None if may_share and "timeout" not in options else None
-        function = ChainFunction(chain.steps, rows_max, settings.modules + libraries, helper_retries=retries)
-        self._function = decorator(function)
+        self._function = decorator(ChainFunction(chain.steps, rows_max, settings.modules + libraries))
         self._resources, self._settings = chain.resources, settings
-        self.calls_max = (retries and chain.resources.limit) or 0
 
     @property
     def slots(self) -> int:
@@ -128,9 +99,6 @@ class TaskPool:
     def grow(self, is_saturated: bool) -> list[Any]:
         """Return refs that are ready when there are more slots."""
         return []
-
-    def lend_idle(self) -> None:
-        """Do nothing, because tasks find idle workers themselves."""
 
     def end(self) -> None:
         """Release the resources of the pool."""
@@ -168,11 +136,7 @@ class ActorPool:
         self._first_ready_at: float | None = None
         self._hosts: dict[Any, str] = {}  # {actor: the node on which it was last seen}
         self._health = HostHealth(chain.name, lambda: self._hosts.copy().values(), self._running_hosts)
-        self.slots = self.calls_max = 0
-        self._loans: dict[Any, Loan] = {}  # by the ref of a TaskResult
-        is_plain = options["max_task_retries"] and options.get("max_concurrency", 1) == 1 and rows_max is None
-        has_others = self._max_size > 1 and not internal.node_info().is_in_process
-        self._may_lend = is_plain and has_others and chain.steps[0].may_share_calls
+        self.slots = 0
 
     def grow(self, is_saturated: bool) -> list[Any]:
         """Create missing actors, add those that have started, and return the readiness refs of the others.
@@ -218,42 +182,24 @@ class ActorPool:
         avoided = self._health.avoided()
         return {actor: calls for actor, calls in self._calls_in_flight.items() if self._hosts[actor] not in avoided}
 
-    def _lent(self) -> set[Any]:
-        return {actor for loan in self._loans.values() for actor in loan.actors}
-
-    def lend_idle(self) -> None:
-        """Let the actors without work help the running calls. No further input may be on its way."""
-        lent = self._lent()
-        running = {self._calls[ref]: loan for ref, loan in reversed(self._loans.items())}  # each actor's first call
-        lend([actor for actor, calls in self._usable().items() if not calls and actor not in lent], running.values())
-
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Call the least busy actor, or among those the one that was called longest ago.
 
         Actors on the host of the input are preferred, unless they already have twice their share of calls.
         """
         host = internal.node_of_object(refs[0]) if refs else ""
-        lent = self._lent()
-        usable = {actor: calls for actor, calls in self._usable().items() if actor not in lent} or self._calls_in_flight
+        usable = self._usable() or self._calls_in_flight
         free = (candidate for candidate, calls in usable.items() if calls < 2 * self._calls_per_actor)
         local = [candidate for candidate in free if internal.node_of_actor(candidate) == host] if host else []
         actor = min(local or usable, key=lambda candidate: self._calls_in_flight[candidate])
         self._calls_in_flight[actor] = self._calls_in_flight.pop(actor) + 1
-        work = actor.work.options(num_returns=2)
-        if self._may_lend:
-            loan = Loan()
-            block, result = work.remote(parts, task, *refs, loans=[loan.promise.ref])
-            self._loans[result] = loan
-        else:
-            block, result = work.remote(parts, task, *refs)
+        block, result = actor.work.options(num_returns=2).remote(parts, task, *refs)
         self._calls[result] = actor
         return block, result
 
     def done(self, ref: Any, result: TaskResult) -> None:
         """Record that a call has finished."""
         actor = self._calls.pop(ref)
-        if loan := self._loans.pop(ref, None):
-            loan.end()
         self._calls_in_flight[actor] -= 1
         host = self._hosts[actor] = internal.node_of_actor(actor) or self._hosts[actor]  # it may have been restarted
         if result.skipped and not any(block.rows for block in result.blocks):
@@ -263,12 +209,9 @@ class ActorPool:
 
     def end(self) -> None:
         """Release the actors, and kill those that are still working."""
-        lent = self._lent()
         for actor, calls in self._calls_in_flight.items():
-            if calls or actor in lent:
+            if calls:
                 kill(actor)
-        while self._loans:
-            self._loans.popitem()[1].end()
         self._calls_in_flight.clear()
         self._starting.clear()
         self._hosts.clear()

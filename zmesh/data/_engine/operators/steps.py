@@ -1,17 +1,16 @@
 """Steps: the per-block operations of a plan. A step takes tables and yields tables, and may call a user function."""
 
-import copy
 import functools
 import inspect
 import itertools
 import threading
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
 
 from zmesh._base.sparse_dicts import Padded, Unpadded
@@ -29,10 +28,8 @@ from zmesh.data._engine.computation import kernels
 from zmesh.data._engine.computation.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
 from zmesh.data._engine.computation.queries import Query, computed
 from zmesh.data._engine.conversion import arrow_numpy
-from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput, have_same_cells
-from zmesh.data._engine.execution.outcomes import Outcome, collect
-from zmesh.data._engine.execution.read_ahead import BARRIER
-from zmesh.data._engine.execution.shared_calls import sharer_of, with_outcomes
+from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput
+from zmesh.data._engine.execution.cutoff import Gate
 from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.schemas import rebatch
 
@@ -42,8 +39,6 @@ GROWTH = 8  # the maximum ratio of one input slice to the previous one
 BUFFERED_ROWS_MAX = 1 << 15  # output rows that are buffered as dicts before they become a table
 QUERY_ROWS_MIN = 10_000  # a smaller frame is processed in less time than a query takes to plan
 ASYNC_MAX = 16  # the maximum number of concurrent calls of an `async def` function
-
-RunsWithOutcomes = Iterable[tuple[GroupRun, Iterator[Outcome | None]]]  # see `Sharer.with_outcomes`
 
 
 @dataclass(frozen=True)
@@ -119,14 +114,14 @@ class Step:
         return False
 
     @property
-    def may_share_calls(self) -> bool:
-        """Whether other workers can make some of its calls, through the methods `runs`, `outcomes` and `results`."""
+    def is_divisible(self) -> bool:
+        """Whether it calls a user function for each row, batch or group in turn, so that it can stop in between."""
         return False
 
     @property
-    def shares_batches(self) -> bool:
-        """Whether helpers may compute its batches, which then are copies instead of views of the function's arrays."""
-        return isinstance(self, BatchStep) and self.may_share_calls
+    def rows_per_call(self) -> int:
+        """The size of the input of each call of a divisible step, or 0 if it varies."""
+        return 0
 
     @property
     def makes_columns(self) -> bool:
@@ -152,6 +147,8 @@ class UdfStep(Step):
         args, kwargs: Additional arguments of the function.
         constructor_args, constructor_kwargs: Arguments of the constructor, if `function` is a class.
         skips: Drop the rows or batches for which the function raises an exception.
+        keeps_blocks: The program has chosen the blocks of the input, so that one task must process each.
+        gate: Set within a task that may hand over rows.
     """
 
     args: tuple[Any, ...] = ()
@@ -159,6 +156,8 @@ class UdfStep(Step):
     constructor_args: tuple[Any, ...] = ()
     constructor_kwargs: Mapping[str, Any] = field(default_factory=dict)
     skips: bool = False
+    keeps_blocks: bool = False
+    gate: Gate | None = None
 
     def instantiate(self) -> "UdfStep":
         """Return the step with an instance in place of the function, if that is a class."""
@@ -180,17 +179,13 @@ class UdfStep(Step):
         )
 
     @property
-    def may_share_calls(self) -> bool:
+    def is_divisible(self) -> bool:
         """See `Step`."""
-        return not self._is_async
+        return not (self._is_async or self.gathers)
 
-    def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
-        """See `Step`."""
-        outputs, sharer = self._run(tables, task), sharer_of(self)
-        return outputs if sharer is None else sharer.outputs(outputs)
-
-    def _run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
-        return super().run(tables, task)
+    def _admitted(self, run: GroupRun) -> Iterable[int]:
+        """Return the indices of the calls to make for a run."""
+        return range(run.count) if self.gate is None else self.gate.calls(run)
 
     def invocations(self, items: Iterable[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
         """Yield each item with a callable that returns the function's result for it."""
@@ -256,97 +251,78 @@ class BatchStep(UdfStep):
         return self.size is None
 
     @property
-    def may_share_calls(self) -> bool:
+    def rows_per_call(self) -> int:
         """See `Step`."""
-        return self.size is not None and super().may_share_calls
+        return (self.size or 0) if self.is_divisible else 0
 
     @property
     def _converts_runs(self) -> bool:
         is_plain = self.batch_format in ("default", "numpy") and not (self._is_async or self.skips)
         return is_plain and self.size == blocks.PER_TABLE
 
-    def _run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
-        """The tables of `map_groups` are runs of groups, or single groups in a stored plan."""
+    def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
+        """See `Step`. The tables of `map_groups` are runs of groups, or single groups in a stored plan."""
         if self.size != blocks.PER_TABLE:
-            return super()._run(tables, task)
+            return super().run(tables, task)
         record_fallback(self.name, "it calls a Python function")
-        if self._converts_runs or sharer_of(self) is not None:
-            return self.results(with_outcomes(self, self.runs(tables, [])), task)
-        return self.apply((group for run in tables for group in _groups_of(run)), task)
+        runs = (_as_run(table) for table in tables if len(table))
+        if self._converts_runs:
+            return self._apply_to_runs(runs, task)
+        return self._apply_to_batches(self._groups(runs), task)
 
-    def runs(self, tables: Iterable[Any], partial_batch: list[Table]) -> Iterator[GroupRun]:
-        """Return the inputs of the calls. `partial_batch` holds the rows that wait for a batch to fill."""
-        wholes = rebatch(tables, self.size, origin=last_file, splits=False, marker=BARRIER, buffered=partial_batch)
-        return (_as_run(table, self.size or 0) for table in wholes)
+    def _groups(self, runs: Iterable[GroupRun]) -> Iterator[Table]:
+        for run in runs:
+            groups = run.tables() if run.count > 1 else [run.table]
+            for index in self._admitted(run):
+                yield groups[index]
 
-    def results(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
-        """Yield the output tables, and make the calls that have no outcome."""
-        return self._apply_to_runs(runs, task) if self._converts_runs else self._apply_with_help(runs, task)
-
-    def is_same_input(self, table: Table, other: Table) -> bool:
-        """Return whether calls have the same outcomes for two tables."""
-        return table.schema.equals(other.schema, check_metadata=True) and have_same_cells(table, other)
-
-    def _apply_to_runs(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
+    def _apply_to_runs(self, runs: Iterable[GroupRun], task: TaskContext) -> Iterator[Table]:
         """Yield the results for groups. A run is converted at once for as long as all results can be concatenated."""
         is_regular = None  # the first group decides
-        for run, outcomes in runs:
-            if run is BARRIER:
-                yield BARRIER
-                continue
-            done = 0
-            if is_regular and run.count and run.converts_at_once:
-                done, is_regular = yield from self._apply_to_run(run, outcomes, task)
-            for outcome, group in zip(outcomes, run.tables(done), strict=True):
-                source = BatchInput(group, "numpy", writable=self.writable)
+        for run in runs:
+            indices = iter(self._admitted(run))
+            if is_regular and run.converts_at_once:
+                is_regular = yield from self._apply_to_run(run, indices, task)
+            groups: list[Table] = []
+            for index in indices:
+                groups = groups or run.tables()
+                source = BatchInput(groups[index], "numpy", writable=self.writable)
                 original = dict(source.batch)  # the function may add and remove columns
                 try:
-                    if outcome is None:
-                        result = self.function(source.batch, *self.args, **self.kwargs)
-                        layout, tables = layout_of(result, original), self._tables(source, result)
-                    else:
-                        (layout, _), tables = outcome.details, outcome.replay()
-                    is_regular = is_regular is not False and layout is not None
-                    yield from tables
+                    result = self.function(source.batch, *self.args, **self.kwargs)
+                    is_regular = is_regular is not False and layout_of(result, original) is not None
+                    yield from self._tables(source, result)
                 except Exception as error:
-                    self.fail(error, task, task.start + (run.places[done] if done else 0))
-                done += 1
+                    self.fail(error, task, task.start + run.places[index])
             task = replace(task, start=task.start + len(run))
 
-    def _apply_to_run(
-        self, run: GroupRun, outcomes: Iterator[Outcome | None], task: TaskContext
-    ) -> Generator[Table, None, tuple[int, bool]]:
-        """Yield results until one cannot be concatenated. Return (the number of calls, whether all could be)."""
+    def _apply_to_run(self, run: GroupRun, indices: Iterator[int], task: TaskContext) -> Generator[Table, None, bool]:
+        """Yield results until one cannot be concatenated, and return whether all could be."""
         source = BatchInput(run.table, "numpy", writable=self.writable)
         arrays, buffered, buffered_layout, rows = source.batch.items(), list[Any](), None, 0
+        start = 0
         try:
-            for count, (start, end) in enumerate(itertools.pairwise(run.places), 1):
+            for index in indices:
+                start, end = run.places[index], run.places[index + 1]
                 batch = {name: values[start:end] for name, values in arrays}
-                if (outcome := next(outcomes)) is None:
-                    result = self.function(dict(batch), *self.args, **self.kwargs)  # a copy, as it may be modified
-                    layout = layout_of(result, batch)
-                elif outcome.error is not None and not outcome.values:
-                    yield from outcome.replay()  # it raises
-                else:
-                    layout, result = outcome.details
+                result = self.function(dict(batch), *self.args, **self.kwargs)  # a copy, as it may be modified
+                layout = layout_of(result, batch)
                 if buffered and (layout != buffered_layout or rows >= ROWS_MAX):
                     yield source.to_table(concatenate(buffered), self.name)
                     buffered, rows = [], 0
-                if layout is None and outcome is not None:
-                    yield from outcome.replay()
-                    return count, False
                 if layout is None:
                     group = run.table.slice(start, end - start)
                     single = BatchInput(group, "numpy", writable=self.writable)
                     single.add_aliases(batch)
                     yield from self._tables(single, result)
-                    return count, False
+                    return False
                 buffered.append({name: values.copy() for name, values in result.items()})  # the function may reuse them
                 buffered_layout, rows = layout, rows + len(next(iter(result.values())))
-            yield source.to_table(concatenate(buffered), self.name)
+            if buffered:
+                yield source.to_table(concatenate(buffered), self.name)
         except Exception as error:
             self.fail(error, task, task.start + start)
-        return count, True
+        return True
 
     def _tables(self, source: BatchInput, result: Any) -> Iterator[Table]:
         for batch in result if hasattr(result, "__next__") else (result,):
@@ -354,16 +330,18 @@ class BatchStep(UdfStep):
 
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield the tables that the function returns."""
-        if self.size and (sharer := sharer_of(self)) is not None:
-            yield from self.results(sharer.with_outcomes(self.runs(tables, sharer.partial_batch)), task)
-            return
+        batches = filter(len, rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file))
+        if self.gate is None:
+            return self._apply_to_batches(batches, task)
+        return self._apply_to_batches(self._groups(map(_as_run, batches)), task)
+
+    def _apply_to_batches(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         inputs: deque[BatchInput] = deque()
 
         def batches() -> Iterator[Any]:
-            for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
-                if len(table):
-                    inputs.append(self._input(table))
-                    yield inputs[-1].batch
+            for table in tables:
+                inputs.append(self._input(table))
+                yield inputs[-1].batch
 
         row = task.start
         for _, call in self.invocations(batches()):
@@ -382,50 +360,10 @@ class BatchStep(UdfStep):
             packs_tensors=vars(owner).get("_takes_packed_tensors", False),  # a user's subclass does not inherit it
         )
 
-    def _apply_with_help(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
-        """Like `apply`, for batches that are known in advance."""
-        row = task.start
-        for run, outcomes in runs:
-            if run is BARRIER:
-                yield BARRIER
-                continue
-            for outcome, (start, end) in zip(outcomes, itertools.pairwise(run.places), strict=True):
-                source = self._input(run.table.slice(start, end - start)) if outcome is None else None
-                try:
-                    if source is not None:
-                        yield from self._tables(source, self.function(source.batch, *self.args, **self.kwargs))
-                    elif outcome is not None:
-                        yield from outcome.replay()
-                except Exception as error:
-                    self.fail(error, task, row + start)
-            row += len(run)
 
-    def outcomes(self, run: GroupRun, task: TaskContext) -> Iterator[Outcome]:
-        """Yield the tables of each call. The details are the result's layout, and the result if it has one."""
-        for table in run.tables():
-            source, outcome = self._input(table), Outcome([], (None, None))
-            original = dict(source.batch) if self._converts_runs else None
-            try:
-                result = self.function(source.batch, *self.args, **self.kwargs)
-                if original is not None and (layout := layout_of(result, original)) is not None:
-                    outcome = Outcome([], (layout, {name: values.copy() for name, values in result.items()}))
-                tables = (blocks.copy(table, size_of(table)) for table in self._tables(source, result))
-                outcome = outcome._replace(remainder=collect(outcome.values, tables, result, task))
-            except Exception as error:
-                outcome = Outcome(outcome.values, (None, None), error)
-            yield outcome
-
-
-def _as_run(table: GroupRun | Table, size: int = 0) -> GroupRun:
-    """Return a table as a run of batches of this size, by default of one."""
-    if isinstance(table, GroupRun) or table is BARRIER:
-        return table
-    step = size or max(1, len(table))
-    return GroupRun(table, range(0, len(table) + 1, step) if len(table) % step == 0 else (0, len(table)))
-
-
-def _groups_of(run: GroupRun | Table) -> list[Table]:
-    return run.tables() if isinstance(run, GroupRun) else [run] * bool(len(run))
+def _as_run(table: GroupRun | Table) -> GroupRun:
+    """Return a table as the input of one call."""
+    return table if isinstance(table, GroupRun) else GroupRun(table, (0, len(table)))
 
 
 def is_callable_class(function: Any) -> bool:
@@ -464,33 +402,30 @@ class RowStep(UdfStep):
         """See `Step`."""
         return self.kind != MAP or self.skips
 
+    @property
+    def rows_per_call(self) -> int:
+        """See `Step`."""
+        return int(self.is_divisible)
+
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield one table for each input table, or several if the output is large."""
-        return self.results(with_outcomes(self, self.runs(tables, [])), task)
-
-    def runs(self, tables: Iterable[Table], partial_batch: list[Table]) -> Iterator[GroupRun]:
-        """See `BatchStep`."""
-        return (_as_run(table, 1) for table in tables)
-
-    def is_same_input(self, table: Table, other: Table) -> bool:
-        """See `BatchStep`."""
-        return have_same_cells(table, other)
-
-    def results(self, runs: RunsWithOutcomes, task: TaskContext) -> Iterator[Table]:
-        """See `BatchStep`."""
         row = task.start
-        for run, outcomes in runs:
-            if run is BARRIER:
-                yield BARRIER
-                continue
-            source = RowInput(table := run.table)
-            outputs = self._outputs(self._calls(source, outcomes), task, row)
+        for table in tables:
+            source = RowInput(table)
+            outputs = self._outputs(self.invocations(self._rows(source, table)), task, row)
             row += len(table)
             if self.kind == FILTER:
                 kept = [bool(output) for output in outputs]
-                yield table if all(kept) else table.filter(arrow_numpy.array(kept))
+                called = table if len(kept) == len(table) else table.slice(0, len(kept))
+                yield called if all(kept) else called.filter(arrow_numpy.array(kept))
             else:
                 yield from self._tables(source, outputs, task.block_bytes / GROWTH)  # as dicts, rows are much larger
+
+    def _rows(self, source: RowInput, table: Table) -> Iterable[Any]:
+        if self.gate is None:
+            return source.rows
+        indices = self.gate.calls(GroupRun(table, range(len(table) + 1)))
+        return map(itemgetter(1), zip(indices, source.rows, strict=False))
 
     def _tables(self, source: RowInput, rows: Iterator[Any], target_bytes: float) -> Iterator[Table]:
         """Yield rows as tables of about `target_bytes`. Row sizes are sampled at growing intervals."""
@@ -510,42 +445,6 @@ class RowStep(UdfStep):
         if buffered:
             yield source.to_table(buffered, self.name)
 
-    def _calls(self, source: RowInput, outcomes: Iterator[Outcome | None]) -> Iterator[tuple[Any, Callable[[], Any]]]:
-        """Like `invocations`, but other workers may have made some of the calls."""
-        if sharer_of(self) is None:
-            yield from self.invocations(source.rows)
-            return
-        function, args, kwargs = self.function, self.args, self.kwargs
-        for outcome, row in zip(outcomes, source.rows, strict=True):
-            yield (
-                row,
-                partial(function, row, *args, **kwargs)
-                if outcome is None
-                else partial(self._replay, source, row, outcome),
-            )
-
-    def _replay(self, source: RowInput, row: Any, outcome: Outcome) -> Any:
-        details = iter(outcome.details)
-        values = (source.with_own_cells(row, value, next(details)) for value in outcome.replay())
-        return values if self.kind == FLAT_MAP else next(values)
-
-    def outcomes(self, run: GroupRun, task: TaskContext) -> Iterator[Outcome]:
-        """Yield the rows of each call. For each, the details name the columns that still have their input cell."""
-        for row in RowInput(run.table).rows:
-            cells, values, error, remainder = dict(row), list[Any](), None, None
-            try:
-                result = self.function(row, *self.args, **self.kwargs)
-                rows = map(partial(_detached, cells), _checked_rows(result) if self.kind == FLAT_MAP else [result])
-                remainder = collect(values, rows, result, task)
-            except Exception as raised:
-                error = raised
-            values = [*map(bool, values)] if self.kind == FILTER else values
-            details: Iterable[list[str]] = [_kept_cells(cells, value) for value in values]
-            if remainder is not None:
-                remainder, later = itertools.tee(remainder)
-                details = itertools.chain(details, map(partial(_kept_cells, cells), later))
-            yield Outcome(values, details, error, remainder)
-
     def _outputs(self, calls: Iterator[tuple[Any, Callable[[], Any]]], task: TaskContext, first: int) -> Iterator[Any]:
         """Yield the function's output rows for a table or, for a filter, whether each row is kept."""
         for row, (item, call) in enumerate(calls, first):
@@ -560,17 +459,20 @@ class RowStep(UdfStep):
                     yield False
 
 
-def _detached(cells: dict[str, Any], row: Any) -> Any:
-    """Copy a row and its new containers, which the function may reuse before the row is converted."""
-    row = _copied(row)
-    for name, cell in row.items() if isinstance(row, dict) else ():
-        if isinstance(cell, np.ndarray | list | dict | bytearray) and cells.get(name) is not cell:
-            dict.__setitem__(row, name, copy.copy(cell))  # a `Padded` row must not take this for an assignment
-    return row
+def gathers_after(previous: Step | None, step: Step) -> bool:
+    """Return whether a built-in step needs the whole block, because slices of a row function's output may lack keys."""
+    return isinstance(previous, RowStep) and previous.kind != FILTER and not step.is_udf
 
 
-def _kept_cells(cells: dict[str, Any], row: Any) -> list[str]:
-    return [name for name, cell in row.items() if cells.get(name, row) is cell] if isinstance(row, dict) else []
+def barriers_of(steps: Sequence[Step]) -> list[int]:
+    """Return the indices of the steps whose input must not be cut at arbitrary rows: they take batches or blocks."""
+    barriers = []
+    for index, step in enumerate(steps):
+        previous = steps[index - 1] if index else None
+        takes_blocks = step.gathers or gathers_after(previous, step) or (step.is_udf and not step.is_divisible)
+        if takes_blocks or (isinstance(step, BatchStep) and step.rows_per_call):
+            barriers.append(index)
+    return barriers
 
 
 def _checked_rows(rows: Any) -> Any:

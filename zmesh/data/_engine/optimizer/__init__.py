@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from zmesh.data._engine.operators.options import Resources
-from zmesh.data._engine.operators.steps import Step
+from zmesh.data._engine.operators.steps import Step, UdfStep
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -34,6 +34,11 @@ class Chain:
     def takes_groups(self) -> bool:
         """Whether each table of a piece is a separate batch, such as a group, so that they must not be merged."""
         return bool(self.steps) and getattr(self.steps[0], "size", None) == PER_TABLE
+
+    @property
+    def keeps_blocks(self) -> bool:
+        """Whether the program has chosen the blocks of the input, so that they must not be cut."""
+        return any(isinstance(step, UdfStep) and step.keeps_blocks for step in self.steps)
 
     @property
     def min_rows(self) -> int:

@@ -65,11 +65,18 @@ def _find_shared(root: Node) -> tuple[Node, Node] | None:
 def _is_built_in(root: Node) -> bool:
     """Return whether no user function could notice other batches or a repeated run."""
     operations = [node.operation for node in plan.walk(root) if isinstance(node, Apply)]
-    conditions = [operation.condition for operation in operations if isinstance(operation, Filter)]
-    values = [
-        value for operation in operations if isinstance(operation, Compute) for value in operation.expressions.values()
-    ]
-    return None not in operations and not predicates.has_udf(*conditions, *values) and not plan.is_uneven(root)
+    return None not in operations and not has_udf_expression(root) and not plan.is_uneven(root)
+
+
+def has_udf_expression(root: Node) -> bool:
+    """Return whether an expression in a plan calls a user function."""
+    for node in plan.walk(root):
+        operation = node.operation if isinstance(node, Apply) else None
+        if isinstance(operation, Filter) and predicates.has_udf(operation.condition):
+            return True
+        if isinstance(operation, Compute) and predicates.has_udf(*operation.expressions.values()):
+            return True
+    return False
 
 
 def _is_filtered_scan(root: Node) -> bool:

@@ -52,6 +52,7 @@ def udf_node(
         constructor_args=tuple(options.pop("fn_constructor_args", None) or ()),
         constructor_kwargs=dict(options.pop("fn_constructor_kwargs", None) or {}),
         skips=parse_on_error(options.pop("on_error", "raise")),
+        keeps_blocks=has_fixed_blocks(node),
         **attributes,
     )
     return Apply(node, udf_step, parse_resources(fn, options))
@@ -455,11 +456,32 @@ def marking_real_nans(root: Node) -> Node:
     return rewritten[id(root)] or root
 
 
+def fix_blocks(node: Node) -> None:
+    """Record on the source below a sequence of steps that the program has chosen its blocks."""
+    while isinstance(node, Apply):
+        node = node.input
+    vars(node)["has_fixed_blocks"] = True
+
+
+def has_fixed_blocks(node: Node) -> bool:
+    """Return whether the program has chosen the blocks of a plan, as with `override_num_blocks` or `repartition`."""
+    nodes = [node]
+    while nodes:
+        node = nodes.pop()
+        if "has_fixed_blocks" in vars(node):
+            return True
+        if isinstance(node, Apply | Limit | Union):
+            nodes += inputs_of(node)
+    return False
+
+
 def result_of(source: Node, blocks: Iterable[Block]) -> Materialized:
     """Return the node for blocks that a plan has produced."""
     result = Materialized(tuple(blocks))
     if has_nan_for_null(source):
         vars(result)["has_nan_for_null"] = True
+    if has_fixed_blocks(source):
+        fix_blocks(result)
     return result
 
 

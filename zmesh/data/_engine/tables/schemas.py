@@ -335,37 +335,28 @@ def rebatch(
     *,
     drop_last: bool = False,
     origin: Callable[[], str] = str,
-    splits: bool = True,
-    marker: Table | None = None,
-    buffered: list[Table] | None = None,
 ) -> Iterator[Table]:
     """Yield tables of `size` rows; the last may be smaller. None yields one table, and PER_TABLE the input tables.
 
     Args:
         origin: Returns the source of the most recent table, for error messages.
-        splits: If False, the batches that one input table completes are yielded as one table.
-        marker: A table that is passed on at once.
-        buffered: The rows that wait for a batch to fill. The list is kept up to date whenever a table is requested.
     """
     if size == PER_TABLE:
         yield from tables
         return
-    buffered = [] if buffered is None else buffered
-    origins, count = [""] * len(buffered), sum(map(len, buffered))
+    buffered: list[Table] = []
+    origins: list[str] = []
+    count = 0
     for table in tables:
-        if table is marker:
-            yield table
-            continue
         buffered.append(table)
         origins.append(origin())
         count += len(table)
         if size is None or count < size:
             continue
         combined = concat_tables(buffered, origins)
-        step = size if splits else count - count % size
-        for start in range(0, count - count % size, step):
-            yield combined.slice(start, step)
-        buffered[:] = [combined.slice(count - count % size)] if count % size else []
+        for start in range(0, count - count % size, size):
+            yield combined.slice(start, size)
+        buffered = [combined.slice(count - count % size)] if count % size else []
         origins = origins[-1:] if buffered else []
         count %= size
     if buffered and (count or size is None) and not drop_last:
