@@ -207,6 +207,12 @@ def _check(options: TaskOptions) -> None:
     _check_types(options)
 
 
+def check_accelerator_type(kind: object) -> None:
+    """Raise ConfigError unless `kind` is None or could be the name of a GPU model."""
+    if kind is not None and not (isinstance(kind, str) and is_text(kind) and kind and not {"@", " "} & set(kind)):
+        raise ConfigError(f'accelerator_type must be a name without spaces, such as "RTX-A6000"; got {kind!r}')
+
+
 def _check_types(options: TaskOptions) -> None:
     if not isinstance(options.retry_exceptions, bool):
         classes = options.retry_exceptions
@@ -214,9 +220,7 @@ def _check_types(options: TaskOptions) -> None:
             isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes
         ):
             raise ConfigError(f"retry_exceptions must be True, False or a list of exception classes; got {classes!r}")
-    kind = options.accelerator_type
-    if kind is not None and (not is_text(kind) or not kind or "@" in kind):
-        raise ConfigError(f'accelerator_type must be a name such as "A100"; got {kind!r}')
+    check_accelerator_type(options.accelerator_type)
     if not is_text(options.name):
         raise ConfigError(f"name must be a string; got {options.name!r}")
     strategy = options.scheduling_strategy

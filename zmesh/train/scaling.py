@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from zmesh._base.validation import is_integer
-from zmesh._options.tasks import ACCELERATOR, SHARE_OF_ACCELERATOR
+from zmesh._options.tasks import ACCELERATOR, SHARE_OF_ACCELERATOR, check_accelerator_type
 from zmesh._runs.types import PlacementStrategy
 from zmesh.exceptions import ConfigError
 from zmesh.util.placement_group import STRATEGIES
@@ -55,6 +55,7 @@ class ScalingConfig:
         if self.placement_strategy not in STRATEGIES:
             known = ", ".join(STRATEGIES)
             raise ConfigError(f"placement_strategy must be one of {known}; got {self.placement_strategy!r}")
+        check_accelerator_type(self.accelerator_type)
         resources = self.resources_per_worker or {}
         if not isinstance(resources, Mapping):
             raise ConfigError(f'resources_per_worker must be a dict such as {{"CPU": 2, "GPU": 1}}; got {resources!r}')

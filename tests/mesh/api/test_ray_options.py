@@ -411,3 +411,8 @@ def test_local_mode_supports_waiting_for_streams_and_actor_runtime_envs(tmp_path
         actor = Inspector.options(runtime_env={"env_vars": {"A": "actor"}}).remote()
         assert zmesh.get(actor.variables.remote()) == ("actor", None)
     zmesh.init("local", num_cpus=2)
+
+
+def test_an_accelerator_type_that_no_node_can_have_is_refused() -> None:
+    with pytest.raises(ConfigError, match="RTX-A6000"):
+        variables_of_task.options(accelerator_type="RTX A6000")
