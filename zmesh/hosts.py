@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from zmesh import keys
 from zmesh._base.dataclass import dataclass
 from zmesh._base.text import read_settings
+from zmesh._runtime.host.machine import is_loopback_address
 from zmesh.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -181,7 +182,7 @@ def _start(
             note(HostResult(reply.host, reply.error, failed=True))
         elif not address:
             ready.append(reply.host)
-        elif address.startswith(("127.", "[::1]")):
+        elif is_loopback_address(address):
             why = (
                 f"node {name} is already running there on the loopback address {address}, which other hosts "
                 "cannot reach: stop it first, or use another --name"

@@ -22,6 +22,7 @@ from zmesh._version import __version__
 from zmesh.exceptions import MeshError
 
 UNIT = "zmesh.service"
+UNIT_OPTIONS_NOTE = f"its node takes its options from {UNIT}, not from this command"
 UNIT_START_TIMEOUT_S = 60.0
 SEEDS_MAX = 8
 CURRENT = Path("current")

@@ -39,7 +39,7 @@ def _switch(name: str, changes: dict[str, Any]) -> Reply:
     if not nodes.is_in_foreground(record):
         return _restart(name, record, changes, old)
     if nodes.is_unit(record):
-        notes = [f"its node takes its options from {nodes.UNIT}, not from this command"] * bool(changes)
+        notes = [nodes.UNIT_OPTIONS_NOTE] * bool(changes)
         notes += _notes_on_jobs(record["pid"])
         if not (error := nodes.restart_unit(name)):
             return {"notes": notes, "restarted": True}

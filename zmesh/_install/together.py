@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from zmesh._runtime.host.machine import is_loopback_address
 from zmesh._version import __version__
 from zmesh.exceptions import MeshError
 
@@ -39,7 +40,7 @@ def check(nodes: Mapping[str, Node], failed: Sequence[str]) -> None:
             f"the nodes of {', '.join(supervised)} run with --foreground. {unchanged}. Stop these, and "
             "repeat the command"
         )
-    if private := [host for host, node in nodes.items() if node.address.startswith(("127.", "[::1]"))]:
+    if private := [host for host, node in nodes.items() if is_loopback_address(node.address)]:
         raise MeshError(
             f"the nodes of {', '.join(private)} have a loopback address, which other hosts cannot reach. {unchanged}. "
             "Stop these, and repeat the command"

@@ -92,7 +92,7 @@ def _start(name: str, changes: dict[str, Any], *, seeds: list[str], is_old: bool
     launch = old if is_old else nodes.in_this_environment(old, changes)
     nodes.link(stopped["link"] if is_old else Path(sys.prefix).name)
     if stopped["is_unit"]:
-        notes = [f"its node takes its options from {nodes.UNIT}, not from this command"] * bool(changes)
+        notes = [nodes.UNIT_OPTIONS_NOTE] * bool(changes)
         if error := nodes.restart_unit(name):
             nodes.systemctl("stop")
     else:

@@ -15,7 +15,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, Peer
 from zmesh._wire.messages import ERROR, Outcome
 from zmesh._wire.messages.actors import ACTOR_DEAD, SUPERSEDED, ActorState, KillActor, NoHandles
 
-# `may_continue` looks for these texts, and for SUPERSEDED, in the errors of actors.
+# `may_continue` looks for these messages, and for SUPERSEDED, in the errors of actors.
 UNKNOWN, OWNER_EXITED = "no handle to it remains", "the program that created it has exited"
 
 

@@ -54,6 +54,11 @@ def is_loopback(host: str) -> bool:
     return host.startswith("127.") or host in ("::1", "localhost")
 
 
+def is_loopback_address(address: str) -> bool:
+    """The same for HOST:PORT, as `format_address` returns it."""
+    return is_loopback(address.rpartition(":")[0].strip("[]"))
+
+
 def _is_host(text: str) -> bool:
     """Return whether a string could be a host name or is a valid numeric address."""
     if ":" not in text and text.strip("0123456789."):
