@@ -7,14 +7,12 @@ from collections import Counter
 from typing import Any
 
 from zmesh._base.extras import missing_package
-from zmesh._base.log import warn
 from zmesh._base.text import read_settings
 from zmesh.exceptions import ConfigError
 
 DEPTH_MAX = 100
 ALIASED_CHARS_MAX = 1_000_000  # by which aliases may enlarge a file
 _NODE_CHARS = 10  # what a value counts in addition to its text
-_UNIQUE_KEYS = ("applications", "http_options", "token")  # losing one deletes applications or disables authentication
 
 
 def parse_file(path: str) -> Any:
@@ -47,7 +45,7 @@ def import_yaml() -> Any:
 
 def _parse_json(path: str, text: str) -> Any:
     def as_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        _check_duplicates(path, [key for key, _ in pairs])
+        _check_duplicates([key for key, _ in pairs])
         return dict(pairs)
 
     try:
@@ -66,7 +64,7 @@ def _parse_yaml(path: str, text: str) -> Any:
         if root is None:
             return None
         if not _has_excessive_aliases(root):  # first, because construction expands `<<` keys
-            _check_mappings(path, root)
+            _check_mappings(root)
             return loader.construct_document(root)
     except (yaml.YAMLError, ValueError) as error:
         # an unquoted secret that starts with * or ! is parsed as a name, which PyYAML quotes
@@ -75,22 +73,20 @@ def _parse_yaml(path: str, text: str) -> Any:
     raise ConfigError(f"the aliases in {path} expand to more than {ALIASED_CHARS_MAX:,} characters")
 
 
-def _check_duplicates(path: str, keys: list[str]) -> None:
+def _check_duplicates(keys: list[str]) -> None:
     for key, count in Counter(keys).items():
-        if count > 1 and key in _UNIQUE_KEYS:
-            raise ValueError(f"duplicate key {key!r}; merge its entries into one")
         if count > 1 and key != "<<":
-            warn("serve.duplicate_key", f"{path} has a duplicate key {key!r}; only its last value is used")
+            raise ValueError(f"duplicate key {key!r}; merge its entries into one")
 
 
-def _check_mappings(path: str, node: Any) -> None:
+def _check_mappings(node: Any) -> None:
     if node.id == "mapping":
-        _check_duplicates(path, [key.value for key, _ in node.value if key.id == "scalar"])
+        _check_duplicates([key.value for key, _ in node.value if key.id == "scalar"])
         for _, value in node.value:
-            _check_mappings(path, value)
+            _check_mappings(value)
     elif node.id == "sequence":
         for item in node.value:
-            _check_mappings(path, item)
+            _check_mappings(item)
 
 
 def _has_excessive_aliases(root: Any) -> bool:

@@ -22,7 +22,7 @@ from zmesh._runtime.host import processes, rundir
 from zmesh.cluster_utils import Cluster
 from zmesh.dag import InputNode
 from zmesh.data._engine.execution import workers
-from zmesh.exceptions import PlacementGroupUnschedulableError
+from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError
 from zmesh.job_submission import JobSubmissionClient
 from zmesh.serve import schema
 from zmesh.util import ActorPool, state
@@ -252,8 +252,8 @@ def test_data(tmp_path, monkeypatch, capsys):
         assert bool(capsys.readouterr().err) == is_enabled
 
 
-@pytest.mark.expects_warnings("serve.ignored_option", "serve.unhealthy_replica")
-def test_serve(tmp_path, monkeypatch, caplog):
+@pytest.mark.expects_warnings("serve.unhealthy_replica")
+def test_serve(tmp_path, monkeypatch):
     @serve.deployment(health_check_period_s=0.05, health_check_timeout_s=0.05)
     class Slow:
         async def check_health(self):
@@ -264,8 +264,10 @@ def test_serve(tmp_path, monkeypatch, caplog):
 
     try:
         serve.start(http_options={"port": 0, "location": "Disabled"})
-        assert "despite the proxy location" in caplog.text
-        serve.run(Slow.bind(), route_prefix=None)
+        serve.run(Slow.bind())
+        assert serve.status().applications["default"].route_prefix is None
+        with pytest.raises(ConfigError, match="no HTTP port"):
+            serve.address()
         until(lambda: "TimeoutError" in serve.status().applications["default"].deployments["Slow"].message)
         handle = serve.run(lambda: os.getpid(), num_replicas=2, route_prefix=None)
         pids = [{handle.options(session_id=str(number)).remote().result() for _ in range(3)} for number in range(30)]

@@ -75,22 +75,20 @@ def test_nesting_is_limited(tmp_path, name):
     [
         ("serve.yaml", "http_options: {token: a}\nhttp_options: {port: 1}"),
         ("serve.yaml", "applications: [a]\napplications: [b]"),
+        ("serve.yaml", "applications: [{route_prefix: null, route_prefix: /}]"),
         ("serve.json", '{"http_options": {"token": "a"}, "http_options": {}}'),
     ],
 )
-def test_a_duplicate_key_cannot_drop_a_token_or_applications(tmp_path, name, text):
+def test_a_duplicate_key_cannot_drop_a_setting(tmp_path, name, text):
     (tmp_path / name).write_text(text)
     with pytest.raises(ConfigError, match="duplicate key"):
         parse_file(str(tmp_path / name))
 
 
-@pytest.mark.expects_warnings("serve.duplicate_key")
-def test_other_duplicate_keys_warn_unless_they_override_a_merge(tmp_path, caplog):
+def test_a_key_may_override_a_merge(tmp_path):
     path = tmp_path / "serve.yaml"
-    path.write_text("[&base {token: a}, {<<: *base, token: b}, {port: 1, port: 2}]")
-    assert parse_file(str(path)) == [{"token": "a"}, {"token": "b"}, {"port": 2}]
-    (message,) = caplog.messages
-    assert f"{path} has a duplicate key 'port'; only its last value is used" in message
+    path.write_text("[&base {token: a}, {<<: *base, token: b}]")
+    assert parse_file(str(path)) == [{"token": "a"}, {"token": "b"}]
 
 
 @pytest.mark.parametrize("rest", [": *hunter2", ": !hunter2", ": !hunter2!x", ":hunter2", "=hunter2"])

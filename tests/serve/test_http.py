@@ -566,7 +566,7 @@ def test_a_version_waiting_for_resources_is_aborted_by_the_next_run() -> None:
     ("options", "message"),
     [
         ({"token": ""}, "non-empty"),
-        ({"token": "new"}, "is already open without"),
+        ({"token": "new"}, "is already open with a different"),
         ({"port": 99999}, "at most"),
         (80, "a dict"),
     ],

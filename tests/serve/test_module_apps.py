@@ -105,12 +105,9 @@ def test_the_copy_of_a_changed_app_replaces_the_variables_of_its_module(served, 
         ("def check(keys=keys):\n    pass", {}),
     ],
 )
-@pytest.mark.expects_warnings("serve.copied_app")
-def test_variables_are_kept_with_a_warning_if_replacing_them_could_be_wrong(served, caplog, more, options):
-    app, shop = served(SOURCE + more, GUARDS["middleware"], **options)
-    assert app is not shop.app
-    assert app.user_middleware
-    assert "what functions change in module_shop.app, module_shop.keys" in caplog.text
+def test_a_copy_is_refused_if_replacing_the_variables_could_be_wrong(served, more, options):
+    with pytest.raises(ConfigError, match="which then lacks the middleware"):
+        served(SOURCE + more, GUARDS["middleware"], **options)
 
 
 SETTINGS = """
@@ -147,19 +144,18 @@ def test_a_variable_that_the_driver_has_changed_gets_a_warning(served, caplog, m
 
 
 @pytest.mark.parametrize("more", [LOCK, CLASS])
-@pytest.mark.parametrize("change", GUARDS)
-def test_a_middleware_or_override_that_replicas_would_lack_is_an_error(served, more, change):
-    with pytest.raises(ConfigError, match=f"module_shop.app, which then lacks the {change}"):
-        served(SOURCE + more, GUARDS[change])
+@pytest.mark.parametrize("change", [*GUARDS, "dependency", "route"])
+@pytest.mark.parametrize("options", [{}, {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}}])
+def test_a_guard_or_route_that_replicas_would_lack_is_an_error(served, more, change, options):
+    with pytest.raises(ConfigError, match=rf"module_shop\.app, which then lacks (the|a) {change}"):
+        served(SOURCE + more, (GUARDS | VALUES)[change], **options)
 
 
-@pytest.mark.parametrize("change", [*VALUES, "middleware"])
-@pytest.mark.expects_warnings("serve.changed_app")
-def test_other_changes_that_replicas_would_lack_get_a_warning(served, caplog, change):
-    options = {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}} if change in GUARDS else {}
-    app, shop = served(SOURCE + CLASS, (GUARDS | VALUES)[change], **options)
+@pytest.mark.parametrize("more", ["", LOCK, CLASS])
+def test_an_import_may_compute_another_state(served, caplog, more):
+    app, shop = served(SOURCE + "import os\napp.state.host = os.urandom(8)\n" + more)
     assert app is shop.app
-    assert "as its module defines it" in caplog.text
+    assert not caplog.text
 
 
 def test_an_app_that_the_driver_has_wrapped_replaces_that_of_its_module(served, caplog):

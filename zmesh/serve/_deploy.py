@@ -25,7 +25,7 @@ from zmesh.serve._module_apps import pack
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._routing.app_table import AppEntry
 from zmesh.serve._system_actors import find_listener, this_host
-from zmesh.serve.config import DeploymentOptions, HTTPOptions, _is_same_value, _removes_setting
+from zmesh.serve.config import DeploymentOptions, HTTPOptions, ProxyLocation, _is_same_value, _removes_setting
 from zmesh.serve.deployment import DeploymentPlan, has_app_factory
 from zmesh.serve.exceptions import RayServeException
 
@@ -83,6 +83,9 @@ def run_in_replicas(
     if prefix is not None:
         require_http_packages()
     listener = get_or_create_listener(None)
+    http, _ = api.get(listener.settings.remote())
+    if http.location == ProxyLocation.Disabled:
+        prefix = None
     running = api.get(listener.lookup.remote(name, prefix, [*replaced]))
     # FastAPI evaluates string annotations in each replica, so the names in them must be sent along. An app factory
     # may use FastAPI even though this process has not imported it.
@@ -100,10 +103,10 @@ def run_in_replicas(
             _wait_for_update(running.controller.update.remote(options, prefix))
             return
         _log.info("replacing the replicas of %r: %s", name, reason)
-    created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
+    created_at = api.get(listener.new_timestamp.remote(name))
     here = this_host()
     scarce = frozenset() if running is None else rolling_update.scarce_resources(options.values())
-    needs_ports = prefix is not None and http.location not in ("HeadOnly", "Disabled", "NoServer")
+    needs_ports = prefix is not None and http.location != ProxyLocation.HeadOnly
     spec = AppSpec(
         name,
         os.urandom(4).hex(),

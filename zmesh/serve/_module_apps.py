@@ -5,12 +5,12 @@ originals. But only a copy has what the driver changed after the import. So the 
 with its usual pickle, and the replica serves the module's app if that has the same outline.
 
 Otherwise it serves the copy, and assigns the copied objects to the module variables that hold their originals, so that
-functions use them too. It warns instead where that could be wrong: if other objects hold an original, or if the two may
-differ because of the replica's host or runtime environment.
+functions use them too. That could be wrong if other objects hold an original, or if the two may differ because of the
+replica's host or runtime environment. And there is no copy if the app is unpicklable, or belongs to a class that the
+replica imports.
 
-There is no copy if the app is unpicklable, or belongs to a class that the replica imports. In that case a difference is
-logged as a warning. It is an error if the module's app lacks a *guard*: a middleware, dependency or dependency
-override, any of which may enforce access control.
+Without a usable copy, a difference is an error, unless it is only the value of an attribute or of an entry of the
+state: each import may compute that anew.
 """
 
 import contextlib
@@ -28,7 +28,6 @@ from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._base.fingerprints import Fingerprinter, qualified_name
-from zmesh._base.log import warn
 from zmesh._base.pickling import Call
 from zmesh.exceptions import ConfigError, SerializationError
 from zmesh.serve._module_variables import (
@@ -43,9 +42,10 @@ SEARCH_DEPTH_MAX = 4  # references followed from a module variable, to find the 
 SEARCH_WIDTH_MAX = 1000  # references followed from one object
 
 _pickling = threading.RLock()  # held while a class may have a placeholder for its app
-_GUARDS = ("the middleware ", "the dependency ", "the override ")
+_VALUES = ("state.", "the attribute ")
 _NOT_SETTINGS = ("routes", "state", "user_middleware", "dependency_overrides", "middleware_stack", "openapi_schema")
 _NEVER_COPIED = (type, types.FunctionType, types.ModuleType, tuple, frozenset, bytes, enum.Enum, logging.Logger)
+_REMEDY = "Complete the app in its module, or pass serve.ingress a function that builds it"
 
 Outline = tuple[tuple[str, str], ...]  # (description, fingerprint) of each part of an app
 Arguments = tuple[Any, tuple[Any, ...], dict[str, Any]]  # a deployment's target, args and kwargs
@@ -256,14 +256,17 @@ def _choose_app(origin: _Origin, loaded: tuple[Any, ...]) -> Arguments:
         loaded: The target, args and kwargs, and then any variables to assign if the copy is served.
 
     Raises:
-        ConfigError: The module's app lacks a guard that the driver's has, and there is no copy.
+        ConfigError: Neither the module's app nor the copy would behave like the driver's.
     """
     target, args, kwargs, *more = loaded
     variables = more[0] if more else {}
     if origin.names:
         target = _choose_target(origin, target, variables)
-    elif origin.shared:
-        _serve_copy(origin, variables, "an app", "it is not a variable of an importable module")
+    elif not _adopt_copy(origin, variables):
+        raise ConfigError(
+            "replicas would serve a copy of an app that is not a variable of an importable module. The copy would not "
+            f"see what functions change in {', '.join(origin.shared)}, nor they its changes. {_REMEDY}"
+        )
     return target, args, kwargs
 
 
@@ -280,19 +283,11 @@ def _choose_target(origin: _Origin, target: Any, variables: Variables) -> Any:
             missing = [*Counter(part for part, _ in origin.outline) - Counter(part for part, _ in outline)]
         if not missing:
             break
-    if changed:
-        reason = f"it differs between the deploying program and a fresh import, in {[*missing, *changed][0]}"
-        if received is not imported and (received is not None or imported is None):
-            _serve_copy(origin, variables, label, reason)
-            return target
-        if (guards := [part for part in missing if part.startswith(_GUARDS)]) and not origin.has_runtime_env:
-            raise ConfigError(
-                f"replicas import {label}, which then lacks {guards[0]}. Add that in the module, not after importing it"
-            )
-        warn(
-            "serve.changed_app",
-            f"serving {label} as its module defines it, although {reason}. Complete the app in its module",
-        )
+    has_copy = received is not imported and (received is not None or imported is None)
+    if changed and has_copy and _adopt_copy(origin, variables):
+        return target
+    if lacking := missing or [part for part in changed if not part.startswith(_VALUES)]:
+        raise ConfigError(f"replicas import {label}, which then lacks {lacking[0]} as your program has it. {_REMEDY}")
     if not inspect.isclass(target):
         return imported
     if type(received) is type(imported) and hasattr(received, "__dict__"):
@@ -301,19 +296,14 @@ def _choose_target(origin: _Origin, target: Any, variables: Variables) -> Any:
     return target
 
 
-def _serve_copy(origin: _Origin, variables: Variables, app: str, reason: str) -> None:
-    """Assign the parts of a copied app to the variables that hold their originals, or else warn."""
+def _adopt_copy(origin: _Origin, variables: Variables) -> bool:
+    """Assign the parts of a copied app to the variables that hold their originals. Return whether it can be served."""
     loaded = {(module, name): copy for (module, name), copy in variables.items() if module in sys.modules}
-    if variables and not origin.has_runtime_env and not any(_may_depend_on_host(*key, loaded) for key in loaded):
-        for (module, name), copy in loaded.items():
-            setattr(sys.modules[module], name, copy)
-    elif origin.shared:
-        warn(
-            "serve.copied_app",
-            f"replicas serve a copy of {app}, because {reason}. The copy does not see what functions change in "
-            f"{', '.join(origin.shared)}, nor they its changes. Complete the app in its module, or pass "
-            "serve.ingress a function that builds it",
-        )
+    if not variables or origin.has_runtime_env or any(_may_depend_on_host(*key, loaded) for key in loaded):
+        return not origin.shared
+    for (module, name), copy in loaded.items():
+        setattr(sys.modules[module], name, copy)
+    return True
 
 
 def _may_depend_on_host(module: str, name: str, variables: Variables) -> bool:

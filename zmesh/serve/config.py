@@ -134,8 +134,9 @@ class HTTPOptions:
         ssl_certfile: Path of the certificate. Setting it enables HTTPS.
         ssl_keyfile_password: Password of the private key.
         ssl_ca_certs: Path of CA certificates. If set, clients must present a certificate signed by one of them.
-        location: With "EveryNode", the default, every host opens the port. With "HeadOnly" or "Disabled", only the
-            hosts that run Serve's processes anyway do, which includes the one that deploys.
+        location: With "EveryNode", the default, every host opens the port. With "HeadOnly", only the hosts that
+            run Serve's processes anyway do, which includes the one that deploys. With "Disabled", none does, and
+            applications are called only through handles.
         forwarded_allow_ips: Proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are trusted, as in uvicorn:
             a list or a comma-separated string of addresses and networks, or "*" for all clients. With None, such
             headers from this host get a warning.
@@ -157,6 +158,10 @@ class HTTPOptions:
 
     def __post_init__(self) -> None:
         check_integer("port", self.port, 0, PORT_MAX)
+        if self.location not in (None, "NoServer", *ProxyLocation):
+            raise ConfigError(f"the proxy location must be one of {', '.join(ProxyLocation)}; got {self.location!r}")
+        if self.location is not None:  # each has one spelling, so that options can be compared
+            self.location = {"EveryNode": None, "NoServer": "Disabled"}.get(self.location, str(self.location))
         if isinstance(self.token, str):
             self.token = self.token.rstrip("\r\n")  # it may come from a file; headers cannot hold line breaks
         if self.token is not None and not (isinstance(self.token, str) and self.token):

@@ -27,7 +27,7 @@ from zmesh.serve._deploy import (
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._routing.app_table import AppEntry
 from zmesh.serve._system_actors import find_listener, nearest_listener
-from zmesh.serve.config import HTTPOptions, LoggingConfig, _warn_ignored, parse
+from zmesh.serve.config import HTTPOptions, LoggingConfig, ProxyLocation, _warn_ignored, parse
 from zmesh.serve.deployment import Application, Deployment, deployment_of, plan_of
 from zmesh.serve.exceptions import RayServeException
 from zmesh.serve.handle import DeploymentHandle
@@ -51,8 +51,6 @@ _SHUTDOWN_HINT = "close it first with serve.shutdown() or `zmesh serve shutdown`
 def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others: "Unpack[StartKeywords]") -> None:
     """Open the HTTP port of this host. `run` does this with the default options if necessary.
 
-    If the port is already open, it keeps its options, and a warning is logged if they differ.
-
     Args:
         http_options: An HTTPOptions, or a dict of its attributes.
         others: `proxy_location` sets `HTTPOptions.location`. Ray's `detached=False` and `logging_config` are
@@ -60,7 +58,7 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
 
     Raises:
         ConfigError: An option is invalid, the certificate cannot be loaded, the port is in use, or the port is already
-            open without the requested token or certificate.
+            open with other options.
     """
     for name in others:
         if name not in ("detached", "logging_config", "proxy_location"):
@@ -83,25 +81,17 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
             "...} to require a token",
         )
     listener = get_or_create_listener(None if http_options is None else http)
-    if (location := others.get("proxy_location")) not in (None, "EveryNode"):
-        base = api.get(listener.settings.remote())[0] if http_options is None else http
-        http = replace(base, location=str(location))
-    effective = http if http_options is None and http.location is None else api.get(listener.configure.remote(http))
-    differing = [name for name, value in asdict(http).items() if getattr(effective, name) != value]
-    if http.token not in (None, effective.token) or (http.ssl_certfile and not effective.ssl_certfile):
-        raise ConfigError(f"the port is already open without this token or certificate; {_SHUTDOWN_HINT}")
-    if differing:
-        warn(
-            "serve.port_options",
-            f"the port is already open with a different {differing[0]}, which is kept; to change it, {_SHUTDOWN_HINT}",
-        )
-    if http.location in ("Disabled", "NoServer"):
-        warn(
-            "serve.ignored_option",
-            "the hosts that run Serve open their port despite the proxy location; use route_prefix=None to disable "
-            "HTTP for an application",
-        )
-    api.get(listener.listen.remote())
+    if http_options is None:
+        http = api.get(listener.settings.remote())[0]
+    if (location := others.get("proxy_location")) is not None:
+        http = replace(http, location=location)
+    effective = api.get(listener.configure.remote(http))
+    if http.port == 0:  # any port will do
+        http = replace(http, port=effective.port)
+    if differing := [name for name, value in asdict(http).items() if getattr(effective, name) != value]:
+        raise ConfigError(f"the port is already open with a different {differing[0]}; {_SHUTDOWN_HINT}")
+    if http.location != ProxyLocation.Disabled:
+        api.get(listener.listen.remote())
 
 
 def address() -> str:
@@ -111,6 +101,7 @@ def address() -> str:
 
     Raises:
         RayServeException: Serve is not running on any host.
+        ConfigError: HTTP is disabled.
     """
     if nearest_listener() is None:
         raise RayServeException("Serve is not running; call serve.run(app) first")

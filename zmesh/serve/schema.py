@@ -14,10 +14,9 @@ from zmesh.serve._routing.app_table import AppTable
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig, _warn_ignored
 from zmesh.serve.deployment import Application, Deployment, _copy_application, deployment_of, parts_of
 
-_FILE_KEYS = ("applications", "http_options", "logging_config")
+_FILE_KEYS = ("applications", "http_options", "logging_config", "proxy_location")
 _APPLICATION_KEYS = ("name", "route_prefix", "import_path", "args", "runtime_env", "deployments", "logging_config")
 _IGNORED = {  # {key of Ray's config files that is ignored with a warning: the alternative}
-    "proxy_location": "set `location` in http_options",
     "grpc_options": "zmesh serves only HTTP",
     "external_scaler_enabled": "to scale from outside, deploy again with another num_replicas",
 }
@@ -130,6 +129,8 @@ def read(told: Any) -> tuple[dict[str, Any] | None, list[RunTarget]]:
     _check_mapping(http or {}, "http_options", None)
     if http and "token" in http and http["token"] is None:  # probably an unset template variable
         raise ConfigError("`token:` has no value; set one, or remove the key to disable authentication")
+    if told.get("proxy_location") not in (None, "EveryNode"):
+        http = {**(http or {}), "location": told["proxy_location"]}
     importer = Importer()
     return http, [_run_target(application, logging, importer) for application in applications]
 
@@ -228,7 +229,7 @@ def _check_mapping(values: Any, what: str, valid_keys: tuple[str, ...] | None) -
     for name in values:
         if valid_keys is not None and name not in (*valid_keys, *_IGNORED):
             raise ConfigError(f"{what} has an unknown key {name!r}; valid keys: {', '.join(valid_keys)}")
-        if valid_keys is not None and name in _IGNORED and values[name] and values[name] != "EveryNode":
+        if valid_keys is not None and name in _IGNORED and values[name]:
             _warn_ignored(name, _IGNORED[name])
 
 
@@ -269,7 +270,7 @@ def _to_application(import_path: str, value: Any, args: Mapping[str, Any]) -> Ap
         if isinstance(value, Application):
             return value
     elif args:
-        _warn_ignored("args", f"{import_path} is not a builder function")
+        raise ConfigError(f"{import_path} takes no arguments, because it is not a builder function")
     return deployment_of(value, {}).bind()
 
 
@@ -286,7 +287,7 @@ def _builder_arguments(import_path: str, value: Any, args: Mapping[str, Any]) ->
     """Return the arguments of a builder function: none, a dict, or the pydantic model in its annotation."""
     if not inspect.signature(value).parameters:
         if args:
-            _warn_ignored("args", f"{import_path} has no parameter")
+            raise ConfigError(f"{import_path} takes no arguments; give it a parameter for their dict")
         return []
     model = _argument_model(value)
     if model is None:

@@ -27,7 +27,7 @@ from zmesh.serve._server.failover import FailoverManager, send_connection
 from zmesh.serve._server.request_cycle import closing_response
 from zmesh.serve._server.user_callable import wait_forever
 from zmesh.serve._system_actors import PRELOAD_MODULES, other_listeners, this_host
-from zmesh.serve.config import HTTPOptions
+from zmesh.serve.config import HTTPOptions, ProxyLocation
 
 LISTEN = b"L"  # the kind of datagram that carries the listening socket; see failover.py for the others
 FAILOVER_SOCKET = "door"  # file name of the socket on which replicas report their connections
@@ -94,7 +94,7 @@ class Listener:
         """Open the port if necessary, and return its address.
 
         Raises:
-            ConfigError: The port is in use.
+            ConfigError: The port is in use, or HTTP is disabled.
         """
         async with self._opening:
             if self._listening is None:
@@ -112,6 +112,8 @@ class Listener:
         return self._port_error if self._listening is None else "", is_draining()
 
     async def _open(self) -> None:
+        if self._http.location == ProxyLocation.Disabled:
+            raise ConfigError('this host has no HTTP port, because the proxy location is "Disabled"')
         self._ensure_failover()
         path, http = os.path.join(self._directory, PORT_FILE), self._http
         was_restarted = os.path.exists(path)
