@@ -71,6 +71,11 @@ def _name_on_hosts(name: str) -> str:
     "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Node label that tasks can select. Repeatable."
 )
 @click.option(
+    "--trusted-network",
+    is_flag=True,
+    help="Let training frameworks open ports that have no authentication. Anyone who reaches them may run code.",
+)
+@click.option(
     "--name", default="default", show_default=True, envvar="ZMESH_NODE", metavar="NAME", help="Name of the node."
 )
 @click.option("--num-cpus", type=click.FloatRange(min=0), metavar="N", help="Number of CPUs to offer. Default: all.")

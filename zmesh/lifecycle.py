@@ -73,7 +73,8 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
         settings: Optional settings that correspond to the options of `zmesh up`: "host", "port", "advertise", "join" (a
             list of (host, port) pairs), "key_file", "labels", "num_cpus", "num_gpus", "resources", "store_bytes",
             "spill_directory", "spill_bytes_max", "spill_compression", "memory_limit" (total bytes for all workers),
-            "preload" (modules imported before workers start) and "dashboard" (a port, or None for no dashboard).
+            "preload" (modules imported before workers start), "trusted_network" and "dashboard" (a port, or None for no
+            dashboard).
             "leave_when" is a shell command that runs every 5 s; the node leaves the mesh when it succeeds.
             "leave_within" is the time in seconds allowed for leaving, also after SIGTERM. "give_up" is the time in
             seconds allowed for reaching the "join" members. "memory_steady_at" and "memory_kill_at" are fractions of

@@ -3,6 +3,7 @@
 Each calls `pause` while its processes are running, so that the test can inspect the host.
 """
 
+import contextlib
 import json
 import os
 import subprocess
@@ -223,22 +224,12 @@ def xgboost():
 
 def lightgbm():
     from zmesh import train
-    from zmesh.train.lightgbm import LightGBMTrainer, get_network_params
-
-    def loop():
-        import lightgbm
-
-        if train.get_context().get_world_rank() == 0:  # the other rank listens only until this one connects
-            while not subprocess.check_output(["ss", "-Hlnt"]):
-                time.sleep(0.05)
-            pause()
-        rows = np.arange(100.0).reshape(-1, 1)
-        lightgbm.train(
-            {"tree_learner": "data", "num_threads": 1} | get_network_params(), lightgbm.Dataset(rows, rows[:, 0]), 1
-        )
+    from zmesh.train.lightgbm import LightGBMTrainer
 
     start_private_node()
-    LightGBMTrainer(loop, scaling_config=train.ScalingConfig(num_workers=2)).fit()
+    with contextlib.suppress(zmesh.exceptions.ConfigError):
+        LightGBMTrainer(lambda: 1 / 0, scaling_config=train.ScalingConfig(num_workers=2)).fit()
+    pause()
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ FEATURES = {
     "torch_inline": ("TorchTrainer",),
     "jax": ("JaxTrainer",),
     "xgboost": ("XGBoostTrainer",),
-    "lightgbm": ("LightGBMTrainer",),
+    "lightgbm": (),
 }
 WEBSOCKET = {
     "Connection": "Upgrade",

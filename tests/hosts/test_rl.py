@@ -28,8 +28,8 @@ zmesh.init()
 @pytest.mark.expects_warnings("rl.unused_gpu", "rl.restart")  # the GPU is only declared, and a host is killed
 def test_learners_can_use_a_remote_gpu_and_data_parallel_training_survives_a_host_failure():
     with Cluster(2, store="100M") as cluster:
-        cluster.up(0)
-        cluster.up(1, 0, "--num-gpus", "1")
+        cluster.up(0, None, "--trusted-network")
+        cluster.up(1, 0, "--num-gpus", "1", "--trusted-network")
         cluster.await_members(0, 2)
         nodes = [cluster.node_id(host) for host in (0, 1)]
         runs = (

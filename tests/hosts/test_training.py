@@ -16,6 +16,7 @@ PROGRAM = """
 import psutil
 from zmesh import train
 from zmesh.train.jax import JaxTrainer
+from zmesh.train.lightgbm import LightGBMTrainer
 from zmesh.train.torch import TorchTrainer
 from zmesh.train.xgboost import XGBoostTrainer
 
@@ -29,6 +30,10 @@ def with_torch():
     torch.distributed.all_reduce(total)
     return int(total), listening()
 
+def public_keys():
+    import os, torch
+    return torch.distributed.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])).list_keys()
+
 def with_jax():
     from jax.experimental.multihost_utils import process_allgather
     return int(process_allgather(1).sum()), listening()
@@ -40,7 +45,7 @@ def with_xgboost():
 def fit(trainer, function, ranks=2):
     try:
         result = trainer(function, scaling_config=train.ScalingConfig(num_workers=ranks)).fit().return_value
-    except zmesh.exceptions.TrainingFailedError as error:
+    except (zmesh.exceptions.TrainingFailedError, zmesh.exceptions.ConfigError) as error:
         result = str(error)
     print(json.dumps(result))
 """
@@ -56,7 +61,7 @@ def run(cluster, host, *command):
 
 
 def up(cluster, host, *options):
-    run(cluster, host, ZMESH, "up", "--num-cpus", "1", "--store-memory", "100M", *options)
+    run(cluster, host, ZMESH, "up", "--num-cpus", "1", "--store-memory", "100M", "--trusted-network", *options)
 
 
 def test_training_reports_a_blocked_port_and_works_with_the_documented_ports_open():
@@ -76,7 +81,9 @@ def test_training_reports_a_blocked_port_and_works_with_the_documented_ports_ope
             "add rule inet filter input tcp flags != syn accept",  # packets of established connections
             node_rule,
         )
-        cluster.start()
+        up(cluster, 0, "--host", addresses[0])
+        up(cluster, 1, "--host", addresses[1], "--join", addresses[0])
+        cluster.await_members(0, 2)
         assert fit(cluster, "train.DataParallelTrainer, lambda: 7") == 7
         error = fit(cluster, "TorchTrainer, with_torch")
         assert re.search(rf"cannot connect to port \d+ of ({'|'.join(addresses)}) \(timed out\)", error)
@@ -85,6 +92,19 @@ def test_training_reports_a_blocked_port_and_works_with_the_documented_ports_ope
         for arguments in ("TorchTrainer, with_torch", "JaxTrainer, with_jax"):
             assert fit(cluster, arguments) in [[2, [address]] for address in addresses]
         assert fit(cluster, "XGBoostTrainer, with_xgboost") == 2
+        assert set(fit(cluster, "TorchTrainer, public_keys")) <= {"init/"}
+
+
+def test_frameworks_listen_beyond_loopback_only_on_nodes_that_trust_their_network():
+    with Cluster(2, cpus=2, store="100M") as cluster:
+        cluster.up(0)
+        assert fit(cluster, "TorchTrainer, with_torch") == [2, ["127.0.0.1"]]
+        assert "--trusted-network" in fit(cluster, "LightGBMTrainer, listening")
+        cluster.up(1, 0, "--trusted-network")
+        cluster.await_members(0, 2)
+        assert fit(cluster, "train.DataParallelTrainer, listening, 4") == []
+        for trainer in ("TorchTrainer", "JaxTrainer", "XGBoostTrainer"):
+            assert "--trusted-network" in fit(cluster, f"{trainer}, listening, 4")
 
 
 def test_training_works_over_ipv6():

@@ -22,7 +22,7 @@ TWO = train.ScalingConfig(num_workers=2)
 
 @pytest.fixture(scope="module", autouse=True)
 def mesh() -> Iterator[None]:
-    with zmesh.init("local", num_cpus=2):
+    with zmesh.init("local", num_cpus=2, labels={"trusted-network": "true"}):
         yield
 
 

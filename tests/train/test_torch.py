@@ -1,17 +1,22 @@
 """TorchTrainer, its helpers, and libraries that discover their ranks as under torchrun."""
 
+import contextlib
 import importlib
 import os
 import pathlib
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 
+import numpy as np
 import pytest
 
 import zmesh
 from zmesh import train
+from zmesh._runs import key_values
 from zmesh._runs.metrics import plain
 from zmesh.exceptions import ConfigError, WorkerGroupError
 from zmesh.train import ScalingConfig
@@ -163,15 +168,59 @@ def test_a_loader_with_a_batch_sampler_or_without_batching_is_sharded() -> None:
 
 
 @pytest.mark.parametrize("differs", [False, True])
-@pytest.mark.expects_warnings("train.different_indices")
-def test_splitting_a_subset_sampler_warns_if_the_ranks_have_different_indices(differs, caplog) -> None:
+def test_splitting_a_sampler_raises_if_the_ranks_have_different_indices(differs) -> None:
     def loop() -> None:
         first, torch_data = differs * torch.distributed.get_rank(), torch.utils.data
         for indices in ([8, 9], [first, 2]):
-            prepare_data_loader(torch_data.DataLoader(range(10), sampler=torch_data.SubsetRandomSampler(indices)))
+            list(prepare_data_loader(torch_data.DataLoader(range(10), sampler=torch_data.SubsetRandomSampler(indices))))
 
-    fit(loop)
-    assert ("different indices" in caplog.text) == differs
+    with pytest.raises(WorkerGroupError, match="different indices") if differs else contextlib.nullcontext():
+        fit(loop)
+
+
+def test_a_custom_sampler_is_split_and_draws_no_other_rows() -> None:
+    class Shuffled:
+        def __len__(self):
+            return 6
+
+        def __iter__(self):
+            return iter(np.random.permutation(6).tolist())
+
+    def loop() -> Any:
+        np.random.seed(train.get_context().get_world_rank())
+        samplers = [list(range(6)), Shuffled(), torch.utils.data.SequentialSampler(range(6))]
+        loaders = [prepare_data_loader(torch.utils.data.DataLoader(range(16), sampler=one)) for one in samplers]
+        ranks = [None, None]
+        torch.distributed.all_gather_object(ranks, [[int(batch) for batch in loader] for loader in loaders])
+        return [sorted(first + second) for first, second in zip(*ranks, strict=True)], np.random.random()
+
+    assert fit(loop) == ([list(range(6))] * 3, np.random.RandomState(0).random())
+
+
+def test_the_mesh_store_answers_like_that_of_torch() -> None:
+    def answers(store):
+        choose, results = random.Random(0).choice, []
+        for _ in range(300):
+            key, first, second = choose("abc"), choose(["", "1", "7"]), choose(["1", "7"])
+            method, *arguments = choose(
+                [
+                    ("set", key, second),
+                    ("add", key, 6),
+                    ("compare_set", key, first, second),
+                    ("delete_key", key),
+                    ("check", [key, "a"]),
+                    ("get" if store.check([key]) else "delete_key", key),
+                ]
+            )
+            results.append(getattr(store, method)(*arguments))
+        return results
+
+    from zmesh._runs.mesh_store import MeshStore
+
+    store = MeshStore(key_values.start(), timedelta(seconds=0.1))
+    assert answers(torch.distributed.PrefixStore("p", store)) == answers(torch.distributed.HashStore())
+    with pytest.raises(RuntimeError, match="no rank has set missing"):
+        store.get("missing")
 
 
 def test_the_indices_of_a_random_sampler_are_split() -> None:

@@ -65,7 +65,7 @@ def epochs(config: dict[str, Any]) -> int:
         with checkpoint.as_directory() as path:
             first = int(pathlib.Path(path, f"rank-{rank}").read_text()) + 1
     for epoch in range(first, config["epochs"]):
-        if epoch == config.get("fails_at"):
+        if epoch == config.get("fails_at") and not (first and config.get("recovers")):
             raise ValueError(f"epoch {epoch}")
         train.report({"epoch": np.int64(epoch), "rank": rank}, checkpoint=save(f"rank-{rank}", str(epoch)))
     return first
@@ -102,17 +102,16 @@ def test_the_ray_air_aliases_work_with_a_trainer() -> None:
     assert trainer.fit().metrics["place"] == [0, 2]
 
 
-@pytest.mark.expects_warnings("train.changed_config")
 def test_reusing_a_name_resumes_a_failed_run_and_restarts_a_finished_one() -> None:
     def fit(**config: int) -> train.Result:
         settings: dict[str, Any] = {"scaling_config": TWO, "run_config": RunConfig(name="run")}
         return DataParallelTrainer(epochs, train_loop_config={"epochs": 4} | config, **settings).fit()
 
     with pytest.raises(WorkerGroupError, match=r"rank . of 2: ValueError: epoch 2. To resume .* name 'run'") as caught:
-        fit(fails_at=2)
+        fit(fails_at=2, recovers=True)
     assert isinstance(caught.value.worker_failures[0], ValueError)
     assert isinstance(caught.value.__cause__, ValueError)
-    result = fit()
+    result = fit(fails_at=2, recovers=True)
     assert result.return_value == 2
     assert [metrics["epoch"] for metrics in result.reports] == [0, 1, 2, 3]
     assert fit().return_value == 0
@@ -441,10 +440,8 @@ def test_a_checkpoint_name_that_cannot_be_used_warns(tmp_path, scheme, caplog):
     assert "checkpoint_dir_name has no effect" in caplog.text
 
 
-@pytest.mark.expects_warnings("train.changed_config")
-def test_resuming_with_another_config_warns(tmp_path, caplog):
-    for lr in (1, 1, 2):
+def test_a_run_resumes_only_with_the_same_config(tmp_path):
+    for lr in (1, 1, 2, 2, 1):
         config = {"names": [None, "in/valid"], "lr": lr}
-        with pytest.raises(WorkerGroupError):
+        with pytest.raises(WorkerGroupError) if lr == 1 else pytest.raises(ConfigError, match="differs in lr "):
             DataParallelTrainer(report_named, train_loop_config=config, run_config=RunConfig("run", tmp_path)).fit()
-        assert ("train_loop_config differs in lr " in caplog.text) == (lr == 2)

@@ -14,6 +14,7 @@ MEMO_VARIABLE = "ZMESH_MEMO"  # holds the folder for memo=True; tasks inherit it
 JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # in a job: JSON with "runtime_env" and "metadata"
 DEFAULT_NAMESPACE = "default"  # one for the whole mesh: programs without `namespace=` find each other's actors
 HEAD_RESOURCE = "node:__internal_head__"
+TRUSTED_LABEL = "trusted-network"  # of a node on which frameworks may listen without authentication
 HEAD_LABEL = "ray-head"  # of the node that `ray start --head` has started
 
 

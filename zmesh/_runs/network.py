@@ -4,11 +4,14 @@ import contextlib
 import ipaddress
 import os
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 from zmesh import _system
+from zmesh._api import cluster
+from zmesh._options.limits import TRUSTED_LABEL
+from zmesh.exceptions import ConfigError
 
 if TYPE_CHECKING:
     import torch
@@ -31,7 +34,7 @@ def local_address(advertised: str, peers: Sequence[str]) -> str:
     loopback. Then it is the source address of the route to another node.
     """
     for address in _resolve(advertised):
-        if address == advertised or not ipaddress.ip_address(address).is_loopback:
+        if address == advertised or not is_loopback(address):
             with contextlib.suppress(OSError), socket.socket(family_of(address)) as probe:
                 probe.bind((address, 0))
                 return address
@@ -39,7 +42,7 @@ def local_address(advertised: str, peers: Sequence[str]) -> str:
         for address in _resolve(peer):
             with contextlib.suppress(OSError), socket.socket(family_of(address), socket.SOCK_DGRAM) as probe:
                 probe.connect((address, 9))  # selects a route and sends nothing
-                if not ipaddress.ip_address(source := str(probe.getsockname()[0])).is_loopback:
+                if not is_loopback(source := str(probe.getsockname()[0])):
                     return source
     return LOOPBACK
 
@@ -51,6 +54,22 @@ def _resolve(host: str) -> list[str]:
     except socket.gaierror:
         return []
     return sorted((str(address[0]) for _, _, _, _, address in entries), key=family_of)
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether only this host can reach a numeric address."""
+    return ipaddress.ip_address(address).is_loopback
+
+
+def require_trusted(nodes: Collection[str], who: str) -> None:
+    """Raise ConfigError unless `who` may listen beyond loopback, without authentication, on these nodes."""
+    listed = [node for node in cluster.nodes() if node["NodeID"] in nodes]
+    hosts = {node["NodeManagerHostname"] for node in listed if node["Labels"].get(TRUSTED_LABEL) != "true"}
+    if hosts:
+        raise ConfigError(
+            f"{who} would open ports without authentication or encryption on {', '.join(sorted(hosts))}. If only "
+            "trusted machines can reach them, start the nodes there with `zmesh up --trusted-network`"
+        )
 
 
 def free_port(address: str) -> int:

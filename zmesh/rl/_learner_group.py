@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 
 from zmesh._api import functions as api
-from zmesh._runs.network import LOOPBACK
+from zmesh._runs.network import LOOPBACK, is_loopback, require_trusted
 from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError, TrainingFailedError
 from zmesh.remote_function import remote
@@ -122,7 +122,8 @@ class LearnerGroup:
                     broadcast = {}
 
     def _check_network(self, infos: list[ProcessInfo]) -> None:
-        """Raise if a firewall separates the hosts, in which case torch would wait for 30 minutes."""
+        """Raise if the learners may not connect, or if a firewall would make torch wait for 30 minutes."""
+        require_trusted({info.node for info in infos if not is_loopback(info.address)}, "learners on several hosts")
         pairs = zip(self._actors, infos, strict=True)
         endpoints = api.get([actor.open_test_port.remote(info.address) for actor, info in pairs])
         for failure in filter(None, self._call("try_ports", endpoints)):

@@ -91,6 +91,7 @@ class DataParallelTrainer:
     _modules: tuple[str, ...] = ()  # modules to preload once per host for all ranks
     _shares_gpus = False  # whether a rank sees the GPUs of the other ranks of its host, and selects its own
     _connects_ranks = False  # whether the framework opens TCP connections between ranks
+    _listens_everywhere = False  # whether it listens on every interface, whichever address it is given
     _loads_late = False  # whether the function and its config may be unpickled only after the ranks have connected
 
     def _setup(self) -> Callable[[], None] | None:
@@ -110,8 +111,9 @@ class DataParallelTrainer:
             TrainingFailedError: The run failed more than `max_failures` times. The `WorkerGroupError` subclass holds
                 each rank's exception, with the first as its `__cause__`.
             PlacementGroupUnschedulableError: The cluster cannot fit the ranks.
-            ConfigError: Another program is running a run with this name, the directory is not writable, or the ranks
-                read an iterable dataset in different orders.
+            ConfigError: Another program is running a run with this name, the directory is not writable, the run
+                would resume with another `train_loop_config`, the ranks need a trusted network, or they read an
+                iterable dataset in different orders.
             OSError: At the end, checkpoints could not be written or uploaded.
         """
         name = TrainableSpec(self._function).__name__
@@ -211,6 +213,7 @@ class DataParallelTrainer:
             prepare = None if setup is None else staticmethod(setup)
             shares_gpus = self._shares_gpus
             connects_ranks = self._connects_ranks
+            listens_everywhere = self._listens_everywhere
             __preload__ = (*self._modules, *internal.heavy_modules([self._function]))
 
         Rank.__name__ = Rank.__qualname__ = TrainableSpec(self._function).__name__  # prefixes the ranks' output

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 
-from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.train._execution.order import fingerprinted
 from zmesh.train._execution.worker import _ActorSession
@@ -134,10 +133,10 @@ def _shard(dataset: Any, rank: int, size: int, name: str) -> Any:
     if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
         return _EveryNth(dataset, rank, size, name)
     length = _length(dataset) // size
-    if not length and not rank:
-        warn(
-            "train.empty_shards",
-            f"a dataset has fewer items than the {size} ranks; shards have equal length, so all of them are empty",
+    if not length and _length(dataset):
+        raise ConfigError(
+            f"the dataset {name!r} has fewer items than the {size} ranks, so their shards of equal length would all be "
+            "empty. Use fewer ranks, or leave it out of DataConfig(datasets_to_split=[...])"
         )
     try:
         part = dataset[rank : length * size : size]

@@ -17,6 +17,7 @@ class LightGBMTrainer(DataParallelTrainer):
 
     _modules = ("lightgbm",)
     _connects_ranks = True
+    _listens_everywhere = True
 
 
 def get_network_params() -> dict[str, Any]:

@@ -14,13 +14,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from zmesh._base.log import warn
-from zmesh._runs import scratch
+from zmesh._runs import key_values, scratch
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.network import COLLECTIVE_TIMEOUT_S, LOOPBACK, gloo_on, start_store_server
 from zmesh._runs.settings import RunConfig
 from zmesh.exceptions import ConfigError
 from zmesh.train._types import TrainingFunction
-from zmesh.train.context import RankInfo, current
+from zmesh.train.context import RankInfo, TrainSession, current
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 from zmesh.train.datasets import DataConfig
 from zmesh.train.scaling import ScalingConfig
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from torch.utils.data import DataLoader
 
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl", "hccl")
+
+_mesh_stores: list[object] = []  # keeps them alive for torch's threads
 
 
 @dataclass
@@ -116,23 +118,34 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
             join(store=distributed.HashStore(), rank=0, world_size=1)
     elif session is None:  # torchrun provides the store
         join()
-    elif info.local_world_size == info.world_size:  # unlike a port, a file is inaccessible to other users
-        folder = session.shared_resources.enter_context(scratch.folder()) if info.rank == 0 else None
-        if info.rank == 0:
-            session.shared_resources.enter_context(_store_for_user_code(int(os.environ["MASTER_PORT"])))
-        store = distributed.FileStore(os.path.join(session.broadcast(folder), "store"))
-        store.set_timeout(timedelta(seconds=config.timeout_s))
-        join(store=store, rank=info.rank, world_size=info.world_size)
     else:
-        master = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-        # The variable keeps the server alive until `join` has attached the process group's own store to it.
-        _server = start_store_server(*master) if info.rank == 0 else None
-        join()
+        if info.rank == 0:
+            master = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+            session.shared_resources.enter_context(_store_for_user_code(*master))
+        store = _private_store(session, timedelta(seconds=config.timeout_s))
+        join(store=store, rank=info.rank, world_size=info.world_size)
+
+
+def _private_store(session: TrainSession, timeout: timedelta) -> "torch.distributed.Store":
+    """Return a store that only the ranks can use: a file on one node, or else an actor."""
+    from torch import distributed
+
+    from zmesh._runs.mesh_store import MeshStore
+
+    info = session.rank_info
+    if info.local_world_size == info.world_size:
+        folder = session.shared_resources.enter_context(scratch.folder()) if info.rank == 0 else None
+        store = distributed.FileStore(os.path.join(session.broadcast(folder), "store"))
+        store.set_timeout(timeout)
+    else:
+        store = MeshStore(session.broadcast(key_values.start() if info.rank == 0 else None), timeout)
+        _mesh_stores.append(store)
+    return store
 
 
 @contextlib.contextmanager
-def _store_for_user_code(port: int) -> Iterator[None]:
-    """Serve a store on loopback for the training function's own clients. The process group does not use it.
+def _store_for_user_code(address: str, port: int) -> Iterator[None]:
+    """Serve a store for the training function's own clients. The process group does not use it.
 
     A function that starts its own `TCPStore` server on that port shares this one instead of failing to bind.
     """
@@ -149,7 +162,7 @@ def _store_for_user_code(port: int) -> Iterator[None]:
 
     _server = None  # keeps the server alive for the duration of the block
     try:
-        _server = start_store_server(LOOPBACK, port)
+        _server = start_store_server(address, port)
     except OSError as error:
         warn("train.store_port", f"cannot serve a TCPStore at MASTER_PORT: {error}")
     distributed.TCPStore.__init__ = init
@@ -233,7 +246,8 @@ def prepare_data_loader(
         auto_transfer: Copy batches to the GPU asynchronously. This requires `pin_memory=True` on the loader.
 
     Raises:
-        ConfigError: The samples must be split, but the loader has a custom `batch_sampler`.
+        ConfigError: The samples must be split, but the loader has a custom `batch_sampler`, or a sampler without a
+            length. Iterating raises it if the ranks' samplers draw different indices.
     """
     rank_info = _rank_info()
     loader = (
@@ -270,24 +284,13 @@ def _with_distributed_sampler(loader: "DataLoader[Any]", rank_info: RankInfo) ->
             "the same number of distinct batches on each rank, and pass add_dist_sampler=False"
         )
     is_permutation = type(sampler) is data.RandomSampler and not sampler.replacement
-    if type(sampler) in (data.RandomSampler, data.WeightedRandomSampler, data.SubsetRandomSampler) and not (
-        is_permutation and len(sampler) == len(loader.dataset)
-    ):
-        from zmesh.train._samplers import ShardedSampler, check_same_indices
+    if (is_permutation or type(sampler) is data.SequentialSampler) and len(sampler) == len(loader.dataset):
+        sharded = data.DistributedSampler(loader.dataset, rank_info.world_size, rank_info.rank, is_permutation)
+    else:
+        from zmesh.train._samplers import ShardedSampler
 
-        if type(sampler) is data.SubsetRandomSampler:
-            check_same_indices(sampler)
         sharded = ShardedSampler(sampler, rank_info.world_size, rank_info.rank)
-        return data.DataLoader(loader.dataset, sampler=sharded, **settings)
-    if rank_info.rank == 0 and not (is_permutation or isinstance(sampler, data.SequentialSampler)):
-        warn(
-            "train.replaced_sampler",
-            f"replacing the loader's {type(sampler).__name__} with a DistributedSampler over the whole dataset. Pass "
-            "add_dist_sampler=False to keep it",
-        )
-    shuffle = not isinstance(sampler, data.SequentialSampler)
-    distributed_sampler: Any = data.DistributedSampler(loader.dataset, rank_info.world_size, rank_info.rank, shuffle)
-    return data.DataLoader(loader.dataset, sampler=distributed_sampler, **settings)
+    return data.DataLoader(loader.dataset, sampler=sharded, **settings)
 
 
 class _MovingLoader:

@@ -11,6 +11,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._runs.network import LOOPBACK
+from zmesh.train.collective import barrier
 from zmesh.train.context import get_addresses, get_context, report_with_file
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 from zmesh.tune.integration.xgboost import TuneReportCheckpointCallback
@@ -25,6 +26,7 @@ class XGBoostTrainer(DataParallelTrainer):
 
     _modules = ("xgboost",)
     _connects_ranks = True
+    _listens_everywhere = sys.platform != "linux"  # see `_restrict_to_loopback`
 
     def _setup(self) -> Callable[[], None]:
         return _connect
@@ -43,6 +45,7 @@ def _connect() -> None:
         tracker = RabitTracker(size, host, int(port), sortby="task")
         tracker.start()
         threading.Thread(target=tracker.wait_for, name="xgboost-tracker", daemon=True).start()
+    barrier()  # the ranks' ports cannot be restricted until all have connected
     descriptors_before = _system.open_descriptors()
     collective.init(dmlc_tracker_uri=host, dmlc_tracker_port=int(port), dmlc_task_id=f"{rank:06}")
     if host == LOOPBACK:

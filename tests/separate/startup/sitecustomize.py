@@ -40,6 +40,7 @@ def worker_nodes(settings):
     from zmesh._runtime.host import capacity
 
     layout = json.loads(os.environ[LAYOUT])
+    settings = settings | {"trusted_network": True}
     capacity.total_resources(settings)  # invalid settings raise the usual errors
     capacity.store_bytes(settings)
     capacity.spill_settings(settings)

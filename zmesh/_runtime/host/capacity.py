@@ -6,7 +6,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
-from zmesh._options.limits import AMOUNT_MAX, is_amount, is_text
+from zmesh._options.limits import AMOUNT_MAX, TRUSTED_LABEL, is_amount, is_text
 from zmesh._options.tasks import ACCELERATOR
 from zmesh._runtime.host import gpus
 from zmesh._system import cgroups
@@ -88,7 +88,9 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
 
 def _label_resources(settings: dict[str, Any]) -> dict[str, int]:
     """Return the resources that represent a node's labels. Their amounts are practically unlimited."""
-    labels = settings.get("labels") or {}
+    labels = dict(settings.get("labels") or {})
+    if settings.get("trusted_network"):
+        labels[TRUSTED_LABEL] = "true"
     names = [name for key, value in labels.items() for name in (f"{LABEL}{key}", f"{LABEL}{key}={value}")]
     return dict.fromkeys(names, 1 << 40)
 

@@ -15,7 +15,7 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
-from zmesh._runs.network import LOOPBACK
+from zmesh._runs.network import LOOPBACK, is_loopback, require_trusted
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import (
@@ -95,7 +95,7 @@ class TrainController:
         if "memory" in bundle:
             options["memory"] = bundle.pop("memory")
         self._actor_class = remote(worker).options(**options, resources=bundle)
-        self._connects_ranks = worker.connects_ranks
+        self._connects_ranks, self._listens_everywhere = worker.connects_ranks, worker.listens_everywhere
         self._placement_group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
         self._order_check = OrderCheck()
@@ -171,6 +171,8 @@ class TrainController:
             order = rank_order(processes)
             processes = [processes[index] for index in order]
             self._ranks = [actors[index] for index in order]
+            if self._listens_everywhere and size > 1:
+                require_trusted({info.node for info in processes}, "this framework, even on one host,")
             if len({info.node for info in processes}) == 1:
                 processes = [replace(info, address=LOOPBACK) for info in processes]
             elif self._connects_ranks:
@@ -190,7 +192,8 @@ class TrainController:
         self._calls = {actor.advance.remote(): rank for rank, actor in enumerate(self._ranks)}
 
     def _check_network(self, processes: list[ProcessInfo]) -> None:
-        """Raise if a host cannot connect to another. The frameworks would wait for up to 30 minutes instead."""
+        """Raise if the ranks may not or cannot connect. The frameworks would wait for up to 30 minutes instead."""
+        require_trusted({info.node for info in processes if not is_loopback(info.address)}, "ranks on several hosts")
         hosts = {info.address: self._ranks[rank] for rank, info in enumerate(processes)}
         endpoints = api.get([rank.open_test_port.remote(address) for address, rank in hosts.items()])
         ranks = {info.node: rank for rank, info in enumerate(processes)}.values()

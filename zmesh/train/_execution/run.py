@@ -110,16 +110,16 @@ class RunRecorder:
         self.trial.status, self.trial.error, self.trial.failures, self.trial.losses = RUNNING, None, 0, 0
 
     def record_config(self, config: Mapping[str, Any]) -> None:
-        """Store checksums of `train_loop_config`, and warn if the run resumes with a different one."""
+        """Store checksums of `train_loop_config`, and raise ConfigError if the run resumes with a different one."""
         # The values themselves are not stored, because they may be secret or large.
         checksums = {key: zlib.crc32(ascii(outline(value)).encode()) for key, value in flat(dict(config)).items()}
         recorded = self._db.metadata()["values"] if self.trial.kept else None
         earlier = checksums if recorded is None else recorded
         if changed := ", ".join(sorted(key for key in earlier | checksums if earlier.get(key) != checksums.get(key))):
-            warn(
-                "train.changed_config",
-                f"train_loop_config differs in {changed} from the run that is being resumed. To start afresh, choose "
-                "a different name",
+            raise ConfigError(
+                f"train_loop_config differs in {changed} from the unfinished run in {self.folder}. Choose a different "
+                "name to start afresh. To continue with the new values, also pass one of its checkpoints as "
+                "resume_from_checkpoint=train.Checkpoint(PATH)"
             )
         self._db.set_metadata(values=checksums)
 

@@ -110,6 +110,7 @@ class RankWorker:
     prepare: Callable[[], None] | None
     shares_gpus = False
     connects_ranks = False
+    listens_everywhere = False
 
     def __init__(self, arguments: tuple[Any, ...]) -> None:
         self._arguments = arguments

@@ -17,6 +17,7 @@ class TensorflowTrainer(DataParallelTrainer):
     """
 
     _connects_ranks = True
+    _listens_everywhere = True
 
     def _setup(self) -> Callable[[], None]:
         return _connect
