@@ -47,7 +47,6 @@ GUIDES = {
     "docs/guides/integrations.md": ("dask[array]", "joblib", "optuna"),
     "docs/libraries/data.md": ("[data]",),
     "docs/libraries/data-files.md": ("[data]",),
-    "docs/guides/caching.md": ("[memo]",),
     "docs/libraries/rl.md": ("[rl]", "[rl-show]", "[rl-torch]"),
     "docs/libraries/serve.md": ("[serve]",),
     "docs/libraries/train.md": ("torch",),

@@ -3,6 +3,9 @@
 The program derives a call's key from the digests of its function and arguments, and checks the cache before submitting
 a task. A ref returned by a memoized call is identified by that call's key, so its value need not be read. Other refs
 are identified by their value; if that is not ready yet, the worker computes its digest when the call runs.
+
+A worker imports the program's modules itself, so their variables or even their code may differ there. It therefore
+checks what the key has assumed, and stores the result under a key of its own if that does not hold.
 """
 
 import contextlib
@@ -11,15 +14,14 @@ import inspect
 import re
 import uuid
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zmesh._base.extras import missing_package
 from zmesh._base.log import warn
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
-from zmesh._memo.keys import files_of, have_changed, key_of
+from zmesh._memo.keys import files_of, have_changed, imported_by, key_of
 from zmesh._runtime.session.class_updates import ANY_VERSION
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.share.worker import shared
@@ -34,12 +36,30 @@ if TYPE_CHECKING:
 
 MARKER_FILE = ".zmesh-memo"  # identifies a cache folder
 _CACHED_DIGESTS_MAX = 10_000  # maximum number of ref digests that a process caches
+_CACHED_CODES_MAX = 100
 _FUNCTION = "function"  # the key of the function's digest; those of arguments start with =
 
 _PLAIN = (bool, int, float, str, type(None))  # their repr is their digest, which is 100 times faster
 
 # {ObjectID and class digests: digest of the value} for each session. In local mode, all sessions use the same IDs.
 _ref_digests: "weakref.WeakKeyDictionary[object, dict[bytes, str]]" = weakref.WeakKeyDictionary()
+# {(id() of a function or class, its digest in the program): (that function or class, its digest here)}. Later changes,
+# as by a function that fills a cache in its module, do not count.
+_first_digests: dict[tuple[int, str], tuple[Any, str]] = {}
+
+
+class _Request(NamedTuple):
+    """What the program knows about the key of a call.
+
+    Attributes:
+        known: The key, or the digests so far: those of the function and of some arguments.
+        imported: The `Digest.imported` of the arguments.
+        sources: The folders and keys of the calls behind the arguments, if they might be stored under other keys.
+    """
+
+    known: dict[str, str] | str
+    imported: Mapping[str, Any] = {}
+    sources: tuple[tuple[Folder, str], ...] = ()
 
 
 class _PendingRefError(MeshError):
@@ -53,9 +73,12 @@ class MemoizedRef(ObjectRef[Any]):
         call: The call's key, which is the same in every run, or "" if this process cannot compute it.
         versions: The versions of the script's classes that the call used. `call` is valid while they are current.
         resolve: Returns a regular ref to the value.
+
+    Attributes:
+        source: The folder and `call`, if the worker might store the value under another key.
     """
 
-    __slots__ = ("_resolve", "_resolved", "call", "versions")
+    __slots__ = ("_resolve", "_resolved", "call", "source", "versions")
 
     def __init__(
         self, session: "Session", call: str, versions: ClassVersions, resolve: Callable[[], ObjectRef[Any]]
@@ -63,6 +86,7 @@ class MemoizedRef(ObjectRef[Any]):
         self._session = session
         self._classes = dict.fromkeys(versions, ANY_VERSION) | ({} if call else ANY_CLASS)
         self.call = call
+        self.source: tuple[Folder, str] | None = None
         self.versions = versions
         self._resolve = resolve
         self._resolved: list[ObjectRef[Any]] = []  # if two threads resolve it at once, the first wins
@@ -87,7 +111,7 @@ class Memo:
         version: Part of every cache key, so changing it invalidates all results.
 
     Raises:
-        ConfigError: The folder is unusable, or joblib is not installed.
+        ConfigError: The folder is unusable.
     """
 
     def __init__(self, function: Callable[..., Any], path: str, version: Any) -> None:
@@ -100,6 +124,7 @@ class Memo:
         self._place = re.sub(r"[^\w.-]+", "-", f"{module}.{name or type(function).__name__}")[-100:].lstrip(".-")
         self._checked = False
         self._code = ""
+        self._imported: Mapping[str, Any] = {}  # that of `_code`, whose pickle is a plain string
         self._classes = b""  # the `_class_digests` of the refs that the function uses
         self._excerpt: CapturedGlobals | None = None  # detects changes in the globals that the function uses
         self._signature: inspect.Signature | None = None
@@ -123,14 +148,19 @@ class Memo:
         digests = {name: _digest_or_none(value, refs, classes) for name, value in names.items()}
         known = self.function_digest() | {name: found for name, found in digests.items() if found is not None}
         file = self._locate(known) if None not in digests.values() else ""
-        run = functools.partial(submit, file or known, *args, **kwargs)
+        imported = {found: code for digest in digests.values() for found, code in imported_by(digest).items()}
+        sources = tuple(ref.source for ref in refs if isinstance(ref, MemoizedRef) and ref.source)
+        run = functools.partial(submit, _Request(file or known, imported, sources), *args, **kwargs)
         assert self._excerpt is not None
         versions = session.values.classes.sent.current(dict.fromkeys(classes + self._excerpt.classes))
         versions |= _class_versions(refs + self._excerpt.refs)
         if file and self._folder.has(file):
             return MemoizedRef(session, file, versions, lambda: self._load_or_run(session, file, run))
         ref = run()
-        return MemoizedRef(session, file, versions, lambda: ref)
+        memoized = MemoizedRef(session, file, versions, lambda: ref)
+        if file and (self._imported or imported or sources):
+            memoized.source = self._folder, file
+        return memoized
 
     def function_digest(self) -> dict[str, str]:
         """Return the digest of the function and everything it refers to, which may change between calls."""
@@ -144,11 +174,12 @@ class Memo:
             _, self._excerpt.refs = serialization.dumps_function(self._function, captured=self._excerpt)
             self._classes = _class_digests(self._excerpt.refs)
             self._code = _digest((self._function, self._version), _ref_digest)
+            self._imported = imported_by(self._code)
         return {_FUNCTION: self._code}
 
     def for_map(self) -> Callable[..., Any]:
         """Return a callable for `map`, which looks up and caches each item's result in the worker."""
-        return functools.wraps(self._function)(functools.partial(self, self.function_digest()))
+        return functools.wraps(self._function)(functools.partial(self, _Request(self.function_digest())))
 
     def _load_or_run(self, session: "Session", file: str, run: Callable[[], ObjectRef[Any]]) -> ObjectRef[Any]:
         """Load a cached result. If it has been removed or cannot be read, recompute it."""
@@ -157,19 +188,17 @@ class Memo:
 
     # In a worker, or wherever the function is called.
 
-    def __call__(self, known: dict[str, str] | str, /, *args: Any, **kwargs: Any) -> Any:
-        """Return the cached result, or call the function and cache what it returns.
-
-        Args:
-            known: The call's key, or the digests known so far: those of the function and of some arguments.
-        """
+    def __call__(self, request: _Request, /, *args: Any, **kwargs: Any) -> Any:
+        """Return the cached result, or call the function and cache what it returns."""
         self._check()
-        if isinstance(known, str):
-            file = known
+        if isinstance(request.known, str):
+            file = request.known
         else:
             values = self._names(args, kwargs)
-            late = {name: _digest(value, _ref_digest) for name, value in values.items() if name not in known}
-            file = self._locate(known | late)
+            late = {name: _digest(value, _ref_digest) for name, value in values.items() if name not in request.known}
+            file = self._locate(request.known | late)
+        if differences := self._differences(request, args, kwargs):
+            file = self._locate(differences | {"key": file})
         found = self._read(file) if self._folder.has(file) else None
         if found is not None:
             return found[0]
@@ -186,6 +215,18 @@ class Memo:
                 key=self._place,
             )
         return value
+
+    def _differences(self, request: _Request, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, str]:
+        """Return the digests of whatever is not as the program's key assumes."""
+        differences = {}
+        for expected, code in {**self._imported, **request.imported}.items():
+            if (found := _first_digest(code, expected)) != expected:
+                differences[expected] = found
+        if not all(folder.has(file) for folder, file in request.sources):
+            values = {name: _digest(value, _ref_digest) for name, value in self._names(args, kwargs).items()}
+            if not all(folder.has(file) for folder, file in request.sources):  # hashing has waited for those calls
+                differences |= values
+        return differences
 
     def _check(self) -> None:
         if not (self._checked or self._folder.is_url) and self._folder.read_bytes(MARKER_FILE) != self._mark:
@@ -248,10 +289,8 @@ def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[t
         return f"{type(value).__name__} {value!r}"
     if isinstance(value, ObjectRef):
         return of_ref(value)
-    try:
-        from zmesh._memo.digests import digest
-    except ImportError as error:
-        raise missing_package("memo=", "joblib") from error
+    from zmesh._memo.digests import digest
+
     try:
         return digest(value, of_ref, classes)
     except Exception as error:
@@ -262,6 +301,25 @@ def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[t
         raise SerializationError(
             f"memo= cannot compute a cache key for an argument of type {type(value).__name__}: {why}", ""
         ) from error
+
+
+def digests_of(values: dict[str, Any]) -> dict[str, str]:
+    """Return a digest of each value that is the same in every run. Locks and the like count only by their type."""
+    from zmesh._memo.digests import of_variables
+
+    return of_variables(values, _ref_digest)
+
+
+def _first_digest(code: Any, expected: str) -> str:
+    """Return the digest that a function or class had when this process first saw the version `expected`."""
+    key = id(code), expected
+    if key not in _first_digests:
+        from zmesh._memo.digests import of_code
+
+        while len(_first_digests) >= _CACHED_CODES_MAX:
+            _first_digests.pop(next(iter(_first_digests)), None)
+        _first_digests[key] = code, of_code(code, _ref_digest)
+    return _first_digests[key][1]
 
 
 def _digest_or_none(value: Any, refs: list[Any], classes: list[type[Any]]) -> str | None:

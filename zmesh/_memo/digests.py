@@ -5,6 +5,7 @@ hashed by their code and by everything in the program that they refer to. Sets, 
 they contain; joblib sorts mixed types by `hash`, which differs between runs.
 """
 
+import argparse
 import contextlib
 import datetime
 import dis
@@ -21,7 +22,8 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._base.user_modules import is_user_module
-from zmesh._memo.keys import ALWAYS_CHANGED, Digest, FileStamps, file_stamp, files_of, have_changed
+from zmesh._memo.imports import imported_code
+from zmesh._memo.keys import ALWAYS_CHANGED, Digest, file_stamp, files_of, have_changed
 from zmesh._memo.names import is_own, path_of
 from zmesh._moved import hashed_path
 from zmesh._runtime.program import ray_mode
@@ -36,9 +38,7 @@ from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
-
-# {id(): (function or class, what notices its changes, digest, `files`)}
-_roots: dict[int, tuple[Any, CapturedGlobals, str, FileStamps]] = {}
+_NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
 
 
 @dataclass(slots=True)
@@ -49,6 +49,13 @@ class _Pass:
     classes: list[type[Any]] = field(default_factory=list)
     substitutes: dict[int, tuple[Any, Any]] = field(default_factory=dict)  # {id(): (value, its `__zmesh_key__`)}
     files: dict[str, tuple[int, ...] | None] = field(default_factory=dict)  # the stamps of the files in the value
+    uses_modules: bool = False  # whether it has met a part of the program that a worker imports itself
+    imported: dict[str, Any] = field(default_factory=dict)  # see `Digest.imported`
+    opened: set[int] = field(default_factory=set)  # the id() of the unpicklable values that are being hashed in parts
+
+
+# {id(): (function or class, what notices its changes, digest, the pass that computed it)}
+_roots: dict[int, tuple[Any, CapturedGlobals, str, _Pass]] = {}
 
 
 @ray_mode.durable_pickle()
@@ -66,11 +73,23 @@ def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[ty
     text = _digest(value, this_pass, [])
     if classes is not None:
         classes += this_pass.classes
-    if not this_pass.files:
+    if not (this_pass.files or this_pass.imported):
         return text
     result = Digest(text)
-    result.files = this_pass.files
+    result.files, result.imported = this_pass.files, this_pass.imported
     return result
+
+
+@ray_mode.durable_pickle()
+def of_variables(values: dict[str, Any], of_ref: Callable[[ObjectRef[Any]], str]) -> dict[str, str]:
+    """Return the digest of each value. As in a function's variables, locks and the like count only by their type."""
+    return {name: _Hasher(_Pass(of_ref), [])._attributes({name: value})[0][1] for name, value in values.items()}
+
+
+@ray_mode.durable_pickle()
+def of_code(thing: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
+    """Return the digest that a function or class has in `Digest.imported`."""
+    return _Hasher(_Pass(of_ref), [])._of_root(thing)
 
 
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
@@ -162,37 +181,42 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Return the digest of a function or class. For a module-level one it is cached until something changes."""
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
         known = _roots.get(id(thing))
-        if held and known is not None:
-            _, known_globals, known_digest, files = known
-            if not (known_globals.outdated() or have_changed(files)):
-                self._pass.files.update(files)
-                self._pass.classes += known_globals.classes
-                return known_digest
-        own = _Pass(self._pass.of_ref)
-        captured, inner = CapturedGlobals(), _Hasher(own, [thing])
-        if held:
-            _, refs = serialization.dumps_function(thing, captured=captured)
-            held = not recorded_by(refs)  # `captured` does not notice changes to the classes behind a ref
+        if held and known is not None and not (known[1].outdated() or have_changed(known[3].files)):
+            _, captured, found, own = known
         else:
-            with contextlib.suppress(SerializationError):
-                serialization.dumps_function(thing, captured=captured)
+            own = _Pass(self._pass.of_ref)
+            captured, inner = CapturedGlobals(), _Hasher(own, [thing])
+            if held:
+                _, refs = serialization.dumps_function(thing, captured=captured)
+                held = not recorded_by(refs)  # `captured` does not notice changes to the classes behind a ref
+            else:
+                with contextlib.suppress(SerializationError):
+                    serialization.dumps_function(thing, captured=captured)
+            found = inner.hash(inner._code_of(thing))
+            if held:
+                while len(_roots) >= _ROOTS_MAX:
+                    _roots.pop(next(iter(_roots)), None)
+                _roots[id(thing)] = thing, captured, found, _Pass(str, files=own.files, uses_modules=own.uses_modules)
         self._pass.classes += captured.classes
-        found: str = inner.hash(inner._code_of(thing))
         self._pass.files.update(own.files)
-        if held:
-            while len(_roots) >= _ROOTS_MAX:
-                _roots.pop(next(iter(_roots)), None)
-            _roots[id(thing)] = thing, captured, found, own.files
+        if own.uses_modules:
+            self._pass.imported[found] = thing
         return found
 
     def _code_of(self, thing: Any) -> Any:
+        self._pass.uses_modules |= thing.__module__ != "__main__" and is_user_module(thing.__module__)
         return self._of_class(thing) if isinstance(thing, type) else self._of_function(thing)
 
     def _of_function(self, function: types.FunctionType) -> Any:
         captured = [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
         code = code_of(function.__code__, function.__doc__)
         given = function.__defaults__, function.__kwdefaults__, captured
-        used = self._attributes(_used(function)) if is_user_module(function.__module__) else None
+        used = None
+        if is_user_module(function.__module__):
+            variables = _used(function)
+            imports = imported_code(function, self._pass.files)
+            self._pass.uses_modules |= bool(imports) or any("." in name for name in variables)
+            used = self._attributes(variables | {f"import {name}": code for name, code in imports.items()})
         return "function", hashed_path(function.__module__), function.__qualname__, code, given, used
 
     def _of_class(self, cls: type[Any]) -> Any:
@@ -222,10 +246,18 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         return found
 
     def _of_unhashable(self, value: Any) -> str:
-        """Return the type of a value, or of those parts of its `__zmesh_key__` that cannot be hashed."""
-        if not hasattr(type(value), "__zmesh_key__"):
-            return type(value).__qualname__
-        return self._of_parts(value.__zmesh_key__())
+        """Return the digest of the parts of a value that can be hashed. Of a library's object, that is its type."""
+        kind = type(value)
+        if hasattr(kind, "__zmesh_key__"):
+            return self._of_parts(value.__zmesh_key__())
+        parts = {} if id(value) in self._pass.opened else _parts_of(value)
+        self._pass.opened.add(id(value))
+        try:
+            found = self._attributes(parts)
+        finally:
+            if parts:
+                self._pass.opened.remove(id(value))
+        return self._part((kind.__qualname__, found)) if found else kind.__qualname__
 
     def _of_parts(self, value: Any) -> str:
         if type(value) in (list, tuple):
@@ -235,6 +267,22 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _part(self, value: Any) -> str:
         """Return the digest of an element of an unordered collection, independently of the other elements."""
         return _digest(value, self._pass, list(self._visited))
+
+
+def _parts_of(value: Any) -> dict[str, Any]:
+    """Return {name: part} of a container, a partial, a bound method or an instance of one of the program's classes."""
+    parts: dict[str, Any] = {}
+    if isinstance(value, dict):
+        parts = {f"item {index}": pair for index, pair in enumerate(value.items())}
+    elif isinstance(value, list | tuple):
+        parts = {f"item {index}": item for index, item in enumerate(value)}
+    elif isinstance(value, functools.partial):
+        parts = {"func": value.func, "args": value.args, "keywords": value.keywords}
+    elif isinstance(value, types.MethodType):
+        parts = {"func": value.__func__, "self": value.__self__}
+    if isinstance(value, _NAMESPACES) or is_user_module(type(value).__module__):
+        parts |= {"class": type(value), "attributes": object.__getstate__(value)}
+    return parts
 
 
 def _used(function: types.FunctionType) -> dict[str, Any]:

@@ -22,13 +22,15 @@ ALWAYS_CHANGED: FileStamps = {"": None}  # stands for remote files, which only a
 
 
 class Digest(str):
-    """A digest that may depend on local files.
+    """A digest that may depend on local files, or on the program's modules.
 
     Attributes:
-        files: Their stamps at that time.
+        files: The stamps of the files at that time.
+        imported: {digest: function or class} for those in the value that use modules, which a worker imports itself.
     """
 
     files: FileStamps
+    imported: Mapping[str, Any]
 
     def __reduce__(self) -> tuple[Any, ...]:
         return str, (str(self),)
@@ -46,6 +48,11 @@ def file_stamp(path: str) -> tuple[int, ...]:
 def files_of(digest: str) -> FileStamps:
     """Return the stamps of the local files that a digest depends on."""
     return digest.files if isinstance(digest, Digest) else {}
+
+
+def imported_by(digest: str | None) -> Mapping[str, Any]:
+    """Return the `imported` of a digest."""
+    return digest.imported if isinstance(digest, Digest) else {}
 
 
 def have_changed(files: FileStamps) -> bool:

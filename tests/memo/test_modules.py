@@ -1,0 +1,91 @@
+"""Cached results of programs with several modules: each run gives what it would give without a cache."""
+
+import random
+import subprocess
+import sys
+
+import pytest
+
+from zmesh._memo.calls import digests_of
+
+pytestmark = pytest.mark.expects_warnings("program.module_variable")
+
+FILES = {
+    "late.py": "from tools import deep\nRATE = {late}\nclass Unused:\n    pass\n",
+    "tools/__init__.py": "",
+    "tools/deep.py": "from . import deeper\n",
+    "tools/deeper.py": "RATE = {deeper}\n",
+    "config.py": """
+import threading
+RATE = {rate}
+class Client:
+    def __init__(self):
+        self.settings, self.itself = dict(rate={client}, lock=threading.Lock()), self
+client = Client()
+def scale():
+    return RATE
+""",
+    "main.py": """
+import sys, config, zmesh
+config.RATE = int(sys.argv[1]) or config.RATE
+
+def in_body():
+    import late
+    return late.RATE, late.deep.deeper.RATE
+def with_lock():
+    return config.client.settings["rate"]
+def variable():
+    return config.RATE
+def apply(function):
+    return function()
+def collect(*values):
+    return values
+
+def results(memo):
+    def call(function, *arguments):
+        return zmesh.remote(memo=memo)(function).remote(*arguments)
+    refs = [call(in_body), call(with_lock), call(variable), call(apply, config.scale)]
+    return zmesh.get([*refs, call(collect, *refs), call(collect, call(collect, refs[2]))])
+
+zmesh.init("local", num_cpus=1)
+cached, plain = results("cache"), results(None)
+assert cached == plain, (cached, plain)
+""",
+}
+
+
+def run(folder, values, assigned=0, comment=""):
+    for name, text in FILES.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(comment + text.format(**values))
+    subprocess.run([sys.executable, "-B", "main.py", str(assigned)], cwd=folder, check=True)
+    return {path for path in (folder / "cache").rglob("*") if path.is_file()}
+
+
+def test_edits_and_assignments_never_bring_back_a_wrong_result(tmp_path):
+    values = {"late": 1, "deeper": 1, "rate": 1, "client": 1}
+    run(tmp_path, values, assigned=5)
+    stored = run(tmp_path, dict.fromkeys(values, 5))
+    assert run(tmp_path, dict.fromkeys(values, 5), comment="# a comment\n") == stored
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_generated_edits(tmp_path, seed):
+    choose = random.Random(seed).choice
+    values = {"late": 1, "deeper": 1, "rate": 1, "client": 1}
+    for _ in range(10):
+        values[choose(list(values))] = choose([1, 2])
+        run(tmp_path, values, assigned=choose([0, 0, 1, 2]))
+
+
+def test_a_module_that_a_function_imports_is_not_imported_for_its_key(tmp_path, monkeypatch):
+    def load():
+        import needs_a_gpu  # noqa: F401
+
+    monkeypatch.syspath_prepend(tmp_path)
+    digests = []
+    for source in ("raise SystemExit(1)", "raise SystemExit(22)", "not valid Python"):
+        (tmp_path / "needs_a_gpu.py").write_text(source)
+        digests.append(digests_of({"load": load})["load"])
+    assert len(set(digests)) == 3

@@ -1,0 +1,91 @@
+"""Finds the code of the program's modules that a function imports in its body.
+
+They are read, not imported: a function often imports a module late because the program's own machine cannot.
+"""
+
+import contextlib
+import dis
+import importlib.util
+import sys
+import types
+from collections.abc import Iterator
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from typing import Any
+
+from zmesh._base.user_modules import is_python_or_zmesh, is_user_file
+from zmesh._memo.keys import file_stamp
+
+
+def imported_code(function: types.FunctionType, stamps: dict[str, Any]) -> dict[str, Any]:
+    """Return {module: its instructions} for those that a function imports, and those that they import in turn.
+
+    Args:
+        stamps: Receives the `file_stamp` of each of their files.
+    """
+    found: dict[str, Any] = {}
+    pending = list(_imported_names(function.__code__, function.__globals__.get("__package__")))
+    specs: dict[str, ModuleSpec | None] = {}
+    while pending:
+        name = pending.pop()
+        if name in found or (spec := _find(name, specs)) is None or not isinstance(spec.loader, SourceFileLoader):
+            continue
+        path = spec.loader.path
+        if not is_user_file(path):
+            continue
+        stamps[path] = file_stamp(path)
+        with open(path, "rb") as file:
+            source = file.read()
+        try:
+            code = compile(source, path, "exec", dont_inherit=True, optimize=0)
+        except (SyntaxError, ValueError):  # the function will raise that, unless it avoids the import
+            found[name] = source
+            continue
+        found[name] = _without_lines(code)
+        pending += _imported_names(code, spec.parent)
+    return found
+
+
+def _without_lines(code: types.CodeType) -> Any:
+    """Return the instructions of a module, except the one by which a class stores its line since Python 3.13."""
+    parts: list[Any] = []
+    instructions = list(dis.get_instructions(code))
+    for instruction, following in zip(instructions, [*instructions[1:], None], strict=True):
+        if isinstance(instruction.argval, types.CodeType):
+            parts.append(_without_lines(instruction.argval))
+        elif instruction.opname != "NOP" and (following is None or following.argval != "__firstlineno__"):
+            parts.append((instruction.opname, instruction.argval))
+    return parts, code.co_exceptiontable, code.co_varnames, code.co_argcount, code.co_kwonlyargcount, code.co_flags
+
+
+def _imported_names(code: types.CodeType, package: str | None) -> Iterator[str]:
+    """Yield the names of the modules that code may import, with their packages, also in the functions inside it."""
+    instructions = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
+    for level, members, instruction in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if instruction.opname == "IMPORT_NAME":
+            with contextlib.suppress(ImportError):  # a relative import outside a package
+                name = importlib.util.resolve_name("." * level.argval + instruction.argval, package)
+                yield from (f"{name}.{member}" for member in members.argval or ())
+                while name:
+                    yield name
+                    name = name.rpartition(".")[0]
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _imported_names(constant, package)
+
+
+def _find(name: str, specs: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
+    """Return the spec of a module without importing its packages, or None. `specs` caches the answers."""
+    if name not in specs:
+        package, _, last = name.rpartition(".")
+        if package:
+            parent = _find(package, specs)
+            folders = parent and parent.submodule_search_locations
+            specs[name] = spec = PathFinder.find_spec(last, list(folders)) if folders else None
+            if spec is not None:
+                spec.name = name
+        elif is_python_or_zmesh(name) or name == "__main__":
+            specs[name] = None
+        else:
+            module = sys.modules.get(name)
+            specs[name] = importlib.util.find_spec(name) if module is None else getattr(module, "__spec__", None)
+    return specs[name]
