@@ -44,10 +44,11 @@ def test_a_value_that_cannot_be_stored_raises_an_error_once_it_is_needed(value, 
         algo.evaluate()
 
 
-@pytest.mark.expects_warnings("rl.changed_option", "rl.incomplete_checkpoint")
-def test_lost_callbacks_and_a_changed_model_cause_warnings(tmp_path, caplog):
-    reloaded(tmp_path, on_train_result=lambda: None).train()
-    assert "training without on_train_result" in caplog.text
+@pytest.mark.expects_warnings("rl.changed_option")
+def test_a_lost_callback_is_an_error_and_a_changed_model_causes_a_warning(tmp_path, caplog):
+    with pytest.raises(ConfigError, match="could not store on_train_result"):
+        reloaded(tmp_path, on_train_result=lambda: None).train()
+    assert rl.Algorithm.from_checkpoint(tmp_path, on_train_result=None).train()
     rl.Algorithm.from_checkpoint(tmp_path, fcnet_activation="relu")
     assert "trained with fcnet_activation='tanh'" in caplog.text
 

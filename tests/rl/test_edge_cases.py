@@ -35,12 +35,10 @@ def test_a_merge_that_keeps_entries_gets_no_warning(caplog):
     assert not caplog.text
 
 
-@pytest.mark.expects_warnings("rl.unbounded_actions")
-def test_sac_trains_with_unbounded_actions(caplog):
-    with small_config("SAC", action_space=spaces.Box(-np.inf, np.inf, (2,))).build_algo() as algo:
+def test_sac_refuses_to_train_with_unbounded_actions():
+    config = small_config("SAC", action_space=spaces.Box(-np.inf, np.inf, (2,)))
+    with config.build_algo() as algo, pytest.raises(ConfigError, match="needs bounded actions"):
         algo.train()
-        algo.train()
-    assert caplog.text.count("unbounded action") == 1
 
 
 def two_policies(function, **options):
@@ -48,12 +46,10 @@ def two_policies(function, **options):
 
 
 @pytest.mark.parametrize("names", ["ba", "baab"])
-@pytest.mark.expects_warnings("rl.fixed_policies")
-def test_a_policy_mapping_that_runs_out_of_results_keeps_its_first_assignment(names):
-    remaining = iter(names)
-    with two_policies(lambda agent, episode: next(remaining)) as algo:
+def test_a_policy_mapping_that_runs_out_of_results_raises(names):
+    remaining = list(names)
+    with pytest.raises(IndexError), two_policies(lambda agent, episode: remaining.pop()) as algo:
         algo.train()
-        assert algo._policy_agents == {"a": (1,), "b": (0,)}
 
 
 def test_a_mapping_that_later_names_an_unknown_policy_is_refused():
@@ -71,16 +67,15 @@ def test_a_mapping_that_varies_gets_no_warning(caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warnings("rl.fixed_policies", "rl.local_learner")
-def test_a_mapping_and_a_model_need_not_be_picklable():
+def test_a_mapping_or_a_model_that_actors_need_must_be_picklable():
     pytest.importorskip("torch", reason=".ci/run installs it")
     lock = threading.Lock()
     options = {"rl_module_spec": lambda *env_spaces: lock and random_features(*env_spaces), "num_learners": 1}
     with zmesh.init("local", num_cpus=1):
-        with two_policies(lambda agent, episode: lock and "ab"[agent], num_env_runners=1) as algo:
-            assert algo.train()["learners"].keys() == {"a", "b"}
-        with small_config("PPO", **options).build_algo() as algo:
-            assert algo.train()["learners"]
+        with pytest.raises(zmesh.exceptions.SerializationError, match="lock"):
+            two_policies(lambda agent, episode: lock and "ab"[agent], num_env_runners=1).train()
+        with pytest.raises(zmesh.exceptions.SerializationError, match="lock"):
+            small_config("PPO", **options).build_algo().train()
 
 
 @pytest.mark.parametrize(("gpus", "count"), [(None, 1), (0, 0)])

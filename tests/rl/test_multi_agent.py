@@ -133,11 +133,9 @@ def test_an_invalid_step_is_an_error(result, text):
         rl.train(Repeating(result), steps=20_000, num_envs_per_env_runner=1)
 
 
-@pytest.mark.expects_warnings("rl.unknown_agent")
-def test_a_reward_for_an_unknown_agent_causes_a_warning(caplog):
-    algo = rl.train(Repeating(({}, {"a": 1, "team": 5}, {"__all__": True})), steps=64, train_batch_size=32)
-    assert {episode.total for episode in algo.episodes} == {1}
-    assert "ignoring the reward for 'team'" in caplog.text
+def test_a_reward_for_an_unknown_agent_is_an_error():
+    with pytest.raises(rl.EnvError, match="a reward for 'team'"):
+        rl.train(Repeating(({}, {"a": 1, "team": 5}, {"__all__": True})), steps=64, train_batch_size=32)
 
 
 @pytest.mark.expects_warnings("rl.late_reward")

@@ -83,7 +83,7 @@ def feature_scaling(algo, space):
 
 @pytest.mark.parametrize("is_custom", [False, True])
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.expects_warnings("rl.eval_mode", "rl.unscaled_inputs")
+@pytest.mark.expects_warnings("rl.eval_mode")
 def test_each_leaf_is_scaled_by_its_own_space(seed, is_custom):
     keys = np.random.default_rng(seed).permutation(list(LEAVES)).tolist()
     inner = spaces.Dict([(key, LEAVES[key][0]) for key in keys[seed:]])
@@ -92,9 +92,8 @@ def test_each_leaf_is_scaled_by_its_own_space(seed, is_custom):
     assert feature_scaling(build(space, model() if is_custom else None), space) == expected
 
 
-@pytest.mark.expects_warnings("rl.empty_mask")
 def test_a_mask_does_not_count_as_a_feature_and_is_never_standardized():
-    space = spaces.Dict(action_mask=spaces.MultiBinary(2), x=spaces.Box(900, 1100, (4,), np.float32))
+    space = spaces.Dict(action_mask=spaces.Box(1, 1, (2,), np.int8), x=spaces.Box(900, 1100, (4,), np.float32))
     assert feature_scaling(build(space), space) == ["raw"] * 6
     assert feature_scaling(build(space, observation_filter="MeanStdFilter"), space) == ["raw"] * 2 + ["standard"] * 4
 
@@ -130,7 +129,7 @@ def rejects_fractions(self, x):
         (COUNTS, lambda self, x: x if (x[:, :2] % 1 == 0).all() else None, 2),
     ],
 )
-@pytest.mark.expects_warnings("rl.eval_mode", "rl.unscaled_inputs")
+@pytest.mark.expects_warnings("rl.eval_mode")
 def test_a_custom_model_gets_the_original_values_that_it_interprets(space, prepare, raw):
     assert feature_scaling(build(space, model(prepare)), space) == ["raw"] * raw + ["standard"] * (6 - raw)
 
@@ -140,16 +139,10 @@ def test_bytes_that_are_not_standardized_stay_between_0_and_1():
     assert feature_scaling(build(BYTES, model(first_is_index)), BYTES) == ["pixels"] + ["standard"] * 5
 
 
-@pytest.mark.expects_warnings("rl.eval_mode", "rl.unscaled_inputs")
+@pytest.mark.expects_warnings("rl.eval_mode")
 def test_a_custom_model_gets_an_image_within_a_dict_unchanged():
     space = spaces.Dict(camera=LEAVES["camera"][0])
     assert set(feature_scaling(build(space, model(lambda self, x: x.flip(1).cumsum(1) / 255)), space)) == {"raw"}
-
-
-@pytest.mark.expects_warnings("rl.eval_mode")
-def test_standardizing_for_a_custom_model_gets_no_warning(caplog):
-    build(SENSORS, model()).train()
-    assert "standardized" not in caplog.text
 
 
 @pytest.mark.expects_warnings("rl.eval_mode")
@@ -157,15 +150,6 @@ def test_an_explicit_filter_standardizes_all_but_index_features():
     module = model(lambda self, x: first_is_index(self, x) / 2)
     algo = build(SENSORS, module, observation_filter="MeanStdFilter")
     assert feature_scaling(algo, SENSORS) == ["raw"] + ["standard"] * 5
-
-
-@pytest.mark.parametrize(("divisor", "warnings"), [(2, 1), (1000, 0)])
-@pytest.mark.expects_warnings("rl.eval_mode", "rl.unscaled_inputs")
-def test_a_model_whose_own_scaling_is_insufficient_gets_one_warning(divisor, warnings, caplog):
-    algo = build(SENSORS, model(lambda self, x: x / divisor))
-    algo.train()
-    algo.train()
-    assert caplog.text.count("may not learn") == warnings
 
 
 CASES = {
@@ -198,7 +182,7 @@ def save_all(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", ["7d573ba2", "c5f72b68", None])
-@pytest.mark.expects_warnings("rl.eval_mode", "rl.unscaled_inputs")
+@pytest.mark.expects_warnings("rl.eval_mode")
 def test_a_checkpoint_of_any_release_keeps_its_outputs_and_its_filter(commit, tmp_path):
     if commit is None:
         save_all(tmp_path)

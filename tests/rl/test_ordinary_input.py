@@ -62,11 +62,9 @@ def test_many_actions_float64_observations_and_a_zero_learning_rate_are_accepted
         lambda algo: algo.get_module().forward_inference({"obs": [Board().observe(1), Board().observe(0)]}),
     ],
 )
-@pytest.mark.expects_warnings("rl.empty_mask")
-def test_a_mask_that_allows_nothing_gets_a_warning(caplog, use):
-    with config_for(Board, allowed=0).build_algo() as algo:
+def test_a_mask_that_allows_nothing_is_an_error(use):
+    with config_for(Board, allowed=0).build_algo() as algo, pytest.raises(rl.EnvError, match="forbids every action"):
         use(algo)
-    assert "forbids every action" in caplog.text
 
 
 @pytest.mark.parametrize("runners", [0, 2])

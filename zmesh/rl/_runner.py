@@ -15,10 +15,9 @@ from zmesh.rl._callbacks import Callbacks
 from zmesh.rl._episodes import SingleAgentEpisode, episode_id
 from zmesh.rl._learners.fragment import MAX_EPISODE_STEPS, Episode, Fragment
 from zmesh.rl._learners.networks import Array, one_thread
-from zmesh.rl._learners.policy import Policy
+from zmesh.rl._learners.policy import Policy, check_masks
 from zmesh.rl._metrics import MetricsLogger
 from zmesh.rl._seeding import GlobalGenerators
-from zmesh.rl._unused_options import check_masks
 from zmesh.rl.envs import EnvFactory, Spaces
 from zmesh.rl.module import RLModule
 

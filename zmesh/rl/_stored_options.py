@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 from gymnasium import spaces
 
-from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _checkpoint
 from zmesh.rl._multi_agent.team import StoredMapping
@@ -116,12 +115,6 @@ def load_options(state: dict[str, Any], overrides: dict[str, Any]) -> tuple[dict
         agents = [str(agent) for assigned in policy_agents.values() for agent in assigned]
         if len(set(agents)) == len(agents) and all(policy_agents.values()):  # no agent has ever changed its policy
             missing.discard("policy_mapping_fn")
-    for name in sorted(missing.intersection(state["optional"])):
-        warn(
-            "rl.incomplete_checkpoint",
-            f"the checkpoint lacks {name}, so the default is used. You can pass it to from_checkpoint()",
-        )
-        missing.remove(name)
     require(missing & {"observation_space", "action_space", "fcnet_hiddens", "conv_filters"})
     return options | overrides, missing
 

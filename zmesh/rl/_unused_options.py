@@ -5,8 +5,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from zmesh._base.log import warn
-from zmesh.rl._learners.networks import Array
-from zmesh.rl._learners.policy import MaskedPolicy, Policy
 from zmesh.rl._options import Option, is_prioritized
 
 REPLAY_TYPES = re.compile("(MultiAgent)?(Prioritized)?(Episode)?ReplayBuffer")
@@ -15,12 +13,6 @@ REPLAY_TYPES = re.compile("(MultiAgent)?(Prioritized)?(Episode)?ReplayBuffer")
 def warn_unused(name: str, reason: str) -> None:
     """Warn that an option has no effect."""
     warn("rl.ignored_option", f"{name} has no effect, because {reason}")
-
-
-def check_masks(policy: Policy, observations: Array, acted: Array | bool = True) -> None:
-    """Warn if a policy has acted on an observation whose action mask allows nothing."""
-    if isinstance(policy, MaskedPolicy) and (acted & ~observations[..., policy.mask].any(-1)).any():
-        warn("rl.empty_mask", "an action_mask forbids every action, so it is ignored")
 
 
 def check_unused(options: Mapping[str, Any], known: Mapping[str, Option]) -> None:

@@ -15,10 +15,9 @@ from zmesh.rl._stored_options import encode
 
 
 def upgrade(stored: dict[str, Any], overridden: Collection[str] = ()) -> dict[str, Any]:
-    """Return the state of a checkpoint with everything that `save_to_path` writes today, and two more keys.
+    """Return the state of a checkpoint with everything that `save_to_path` writes today, and one more key.
 
-    "optional" lists the options that the checkpoint lacks, and for which the default may be used. "has_buffers" says
-    whether it holds the buffers of a custom module.
+    "has_buffers" says whether it holds the buffers of a custom module.
 
     Args:
         overridden: The options that the user replaces.
@@ -30,10 +29,9 @@ def upgrade(stored: dict[str, Any], overridden: Collection[str] = ()) -> dict[st
         "metrics": {},
         "agent_returns": None,
     }
-    state: dict[str, Any] = defaults | stored | {"optional": [], "has_buffers": stored["format"] > 1}
+    state: dict[str, Any] = defaults | stored | {"has_buffers": stored["format"] > 1}
     if stored["format"] == 1:
         state["options"] = _upgrade_options(stored["options"], overridden)
-        state["optional"] = [name for name, value in stored["options"].items() if value == ABSENT]
     if state["seats"]:
         state["learner"] = {policy: _upgrade_learner(scalars) for policy, scalars in stored["learner"].items()}
     else:

@@ -25,7 +25,6 @@ from zmesh.exceptions import (
     ConfigError,
     DivergedError,
     PlacementGroupUnschedulableError,
-    SerializationError,
 )
 from zmesh.rl import _checkpoint, _plots, _stored_options
 from zmesh.rl._callbacks import split_callbacks
@@ -45,7 +44,6 @@ from zmesh.rl._multi_agent.team import (
     PolicyMapping,
     StoredMapping,
     assign_policies,
-    is_fixed,
     policy_spaces,
 )
 from zmesh.rl._options import learner_resources, merged
@@ -103,16 +101,6 @@ class Algorithm:
         check_unused(options, config.known)
         if options["num_learners"] == 1 and _holds_resources(*learner_resources(options)):
             options["num_learners"] = 0  # an actor might wait forever for the resources that this process holds
-        if (
-            options["num_learners"] == 1
-            and not options["num_gpus_per_learner"]
-            and not _is_serializable(options.get("rl_module_spec"))
-        ):
-            warn(
-                "rl.local_learner",
-                "learning in this process, because rl_module_spec cannot be pickled for a learner actor",
-            )
-            options["num_learners"] = 0
         if options["num_learners"] > 1 and find_spec("torch") is None:
             raise missing_package("num_learners above 1", "torch")
         self._entropy = np.random.SeedSequence(options["seed"]).entropy
@@ -157,14 +145,6 @@ class Algorithm:
         finally:
             if hasattr(env, "close"):
                 env.close()
-        function = self._options["policy_mapping_fn"]
-        has_actors = self._options["num_env_runners"] or self._options["evaluation_num_env_runners"]
-        if has_actors and self._policy_agents and is_fixed(self._policy_agents) and not _is_serializable(function):
-            warn(
-                "rl.fixed_policies",
-                "each agent keeps its first policy, because policy_mapping_fn cannot be pickled for the runners",
-            )
-            self._options["policy_mapping_fn"] = StoredMapping(self._policy_agents)
         if self._policy_agents is None and self._options["policies_to_train"] is not None:
             warn_unused("policies_to_train", "the environment has a single agent")
         for spaces in self._spaces.values():
@@ -320,22 +300,11 @@ class Algorithm:
 
     def _check_trainable(self) -> None:
         """Raise if training needs an option that the checkpoint could not store. Inference works without it."""
-        callbacks = {name for name in self._missing if name.startswith("on_")}
-        _stored_options.require(self._missing - callbacks - {"evaluation_config"})
-        for name in sorted(callbacks):
-            warn(
-                "rl.incomplete_checkpoint",
-                f"training without {name}, which a checkpoint cannot store. Pass it to from_checkpoint()",
-            )
-        self._missing -= callbacks
+        _stored_options.require(self._missing - {"evaluation_config"})
         if self.config.name == "SAC" and not self._legacy_actions:
             for spaces in self._spaces.values():
                 if not spaces.action.is_bounded("both"):
-                    warn(
-                        "rl.unbounded_actions",
-                        f"SAC keeps each unbounded action of {spaces.action} within 1 of the valid value nearest to "
-                        "0. For a wider range, set finite bounds or use PPO",
-                    )
+                    raise ConfigError(f"SAC needs bounded actions; got {spaces.action}. Set finite bounds, or use PPO")
 
     def _with_learners(self, call: Callable[["LearnerGroup"], Any]) -> Any:
         """Call a function with the running learner actors. If one dies, restart them and try again."""
@@ -731,15 +700,6 @@ def _holds_resources(cpus: float, gpus: float) -> bool:
     """Return whether this is a task or actor, such as a trial, that has reserved a learner's resources."""
     held = get_runtime_context().get_assigned_resources() if api.is_initialized() else {}
     return bool(held) and (held.get("GPU", 0) > 0 if gpus else held.get("CPU", 0) >= cpus)
-
-
-def _is_serializable(value: object) -> bool:
-    try:
-        if value is not None:
-            internal.serialize(value, "an option")
-    except SerializationError:
-        return False
-    return True
 
 
 def _has_gpu() -> bool:

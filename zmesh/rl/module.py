@@ -5,8 +5,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from zmesh.rl._learners.networks import Array
-from zmesh.rl._learners.policy import Policy
-from zmesh.rl._unused_options import check_masks
+from zmesh.rl._learners.policy import Policy, check_masks
 from zmesh.rl.envs import Spaces
 
 if TYPE_CHECKING:

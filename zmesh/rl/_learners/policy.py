@@ -6,6 +6,7 @@ from typing import Protocol
 
 import numpy as np
 
+from zmesh.exceptions import EnvError
 from zmesh.rl._learners.masks import IMPOSSIBLE, blocked_actions, masked
 from zmesh.rl._learners.networks import Array, Layers, mlp_forward
 
@@ -122,3 +123,9 @@ def with_mask(policy: Policy, mask: slice | None) -> Policy:
     if mask is None:
         return policy
     return MaskedPolicy(**{field.name: getattr(policy, field.name) for field in fields(Policy)}, mask=mask)
+
+
+def check_masks(policy: Policy, observations: Array, acted: Array | bool = True) -> None:
+    """Raise EnvError if a policy has had to act on an observation whose action mask allows nothing."""
+    if isinstance(policy, MaskedPolicy) and (acted & ~observations[..., policy.mask].any(-1)).any():
+        raise EnvError("an action_mask forbids every action. Allow at least one, such as an action that does nothing")

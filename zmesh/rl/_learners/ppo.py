@@ -13,7 +13,6 @@ from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_
 from zmesh.rl._learners.distributions import Categorical, Gaussian
 from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.fragment import Fragment
-from zmesh.rl._learners.images import is_image_space
 from zmesh.rl._learners.masks import blocked_actions, mask_columns, masked
 from zmesh.rl._learners.networks import Array, one_thread
 from zmesh.rl._learners.policy import Policy, with_mask
@@ -75,7 +74,6 @@ class PPO:
         self._custom: Any = None if config["rl_module_spec"] is None else self._nets
         divisors = choose_divisors(config, getattr(self._custom, "find_uses", None))
         self._filter = Filter(inputs, divisors is not None, divisors)
-        self._checks_scale = self._custom is not None and config["observation_filter"] == "auto"
 
     def policy(self) -> Policy:
         """Return a snapshot of the current policy."""
@@ -117,9 +115,6 @@ class PPO:
         residuals = batch.returns - self._nets.values(batch.observations, batch.memory)
         for fragment in fragments:
             self._filter.update(fragment.observations[:-1][fragment.real])
-        if self._checks_scale:
-            self._checks_scale = False
-            self._check_scale(np.concatenate([fragment.observations[:-1][fragment.real] for fragment in fragments]))
         value_term, entropy_bonus = config["vf_loss_coeff"] * vf_loss, config["entropy_coeff"] * entropy
         return {
             "total_loss": policy_loss + value_term - entropy_bonus + self._kl_coeff * kl,
@@ -164,12 +159,6 @@ class PPO:
         initial = self._initial_kl_coeff
         is_option_unchanged = scalars["initial_kl_coeff"] in (initial, None)  # None if it is unknown
         self._kl_coeff = scalars["kl_coeff"] if initial and is_option_unchanged else initial
-
-    def _check_scale(self, observations: Array) -> None:
-        """Warn if features that are not standardized reach the layers of a custom model as large values."""
-        count = self._filter.standardized
-        if count < observations.shape[1] and not is_image_space(self._config["observation_space"]):
-            self._custom.warn_if_unscaled(self._filter(observations))
 
     def _should_enable_filter(self, scalars: dict[str, Any]) -> bool:
         """Return whether to standardize from now on, after loading a state that records no filter."""

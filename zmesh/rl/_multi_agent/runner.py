@@ -11,13 +11,13 @@ from zmesh.exceptions import ConfigError, EnvError
 from zmesh.rl._episodes import MultiAgentEpisode, episode_id
 from zmesh.rl._learners.fragment import Episode
 from zmesh.rl._learners.networks import Array
+from zmesh.rl._learners.policy import check_masks
 from zmesh.rl._multi_agent.adapters import TurnBasedEnv, agent_spaces, possible_agents
 from zmesh.rl._multi_agent.env import MultiAgentEnv
 from zmesh.rl._multi_agent.team import MultiAgentFragment, StoredMapping, policy_spaces
 from zmesh.rl._multi_agent.trajectory import Step, Trajectory, take_fragment
 from zmesh.rl._multi_agent.turns import ALL, Turns
 from zmesh.rl._runner import EnvRunner
-from zmesh.rl._unused_options import check_masks
 from zmesh.rl.module import RLModule
 
 
@@ -176,12 +176,7 @@ class MultiAgentEnvRunner(EnvRunner):
     def _credit_reward(self, env_index: int, agent: Any, value: Any) -> None:
         """Add a reward to an agent's return, and credit it to the agent's latest action, if it has acted."""
         if agent not in self._fitting:
-            warn(
-                "rl.unknown_agent",
-                f"{self._location(env_index)}: ignoring the reward for {agent!r}, which is not in possible_agents",
-                key=self._factory.name,
-            )
-            return
+            raise EnvError(f"there is a reward for {agent!r}, which is not in possible_agents")
         try:
             reward = float(value)
         except (TypeError, ValueError):

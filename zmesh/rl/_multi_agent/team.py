@@ -111,7 +111,6 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
         return {name: tuple(agent for agent in agents if str(agent) in stored.get(name, ())) for name in names}
     seen: dict[str, dict[Any, None]] = {name: {} for name in names}
     rng, is_uniform = np.random.default_rng(0), _has_uniform_spaces(env)
-    first_assignment: PolicyAgents = {}
     mapping = PolicyMapping(function, names)
     for count in range(PROBED_EPISODES_MAX):
         if count >= PROBED_EPISODES and (is_uniform or all(seen.values())):
@@ -119,40 +118,14 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
         episode = MultiAgentEpisode(episode_id(rng), mapping)
         try:
             chosen = {agent: episode.module_for(agent) for agent in agents}
-        except (LookupError, StopIteration) as error:
-            if first_assignment and not _needs_episode(mapping, agents):
-                warn(
-                    "rl.fixed_policies",
-                    f"policy_mapping_fn raised {error!r} in a later episode, so agents keep their first policies",
-                )
-                options["policy_mapping_fn"] = StoredMapping(first_assignment)
-                return first_assignment
-            if not isinstance(error, LookupError):
-                raise
+        except LookupError as error:
             if is_uniform:  # the function may read what only a real episode has, such as its infos
                 return dict.fromkeys(names, agents)
             error.add_note("the agents have different spaces, so policy_mapping_fn must also accept an empty episode")
             raise
         for agent, name in chosen.items():
             seen[name][agent] = None
-        first_assignment = first_assignment or {name: tuple(agents) for name, agents in seen.items()}
     return {name: tuple(agents) for name, agents in seen.items()}
-
-
-def is_fixed(policy_agents: PolicyAgents) -> bool:
-    """Return whether no agent has had more than one policy."""
-    agents = [agent for assigned in policy_agents.values() for agent in assigned]
-    return len(agents) == len(set(agents))
-
-
-def _needs_episode(mapping: PolicyMapping, agents: tuple[Any, ...]) -> bool:
-    """Return whether a mapping function that has failed to look something up fails otherwise without an episode."""
-    try:
-        for agent in agents:
-            mapping(agent, None)
-    except Exception as error:
-        return not isinstance(error, LookupError | StopIteration)
-    return False
 
 
 def _has_uniform_spaces(env: Any) -> bool:

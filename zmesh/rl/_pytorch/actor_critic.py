@@ -10,18 +10,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zmesh._base.log import warn
 from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.networks import TANH, Array
 from zmesh.rl._learners.policy import CATEGORICAL, GAUSSIAN, Policy
 from zmesh.rl._pytorch.buffers import read_buffers, write_buffers
-from zmesh.rl._pytorch.input_uses import find_uses, largest_layer_input
+from zmesh.rl._pytorch.input_uses import find_uses
 from zmesh.rl._pytorch.modules import Own, Standard
 from zmesh.rl._pytorch.networks import TorchParameters, learner_device, select_device
 
 MULTITHREADED_WEIGHTS_MIN = 100_000  # networks with at least this many weights train faster with several threads
 INFERENCE_ROWS_MAX = 1024  # rows per inference call; a whole batch of images would need gigabytes
-LAYER_INPUT_MAX = 100  # a newly initialized layer saturates on inputs of this magnitude
 
 
 def to_tensor(observations: Array, shape: tuple[int, ...], device: torch.device) -> Tensor:
@@ -147,23 +145,6 @@ class TorchActorCritic:
         module = copy.deepcopy(self._module)  # a call may change its state
         with torch.random.fork_rng(devices=[]), threads(1):
             return find_uses(lambda rows: module(rows.to(self._device).reshape(-1, *self._shape), None, None), examined)
-
-    def warn_if_unscaled(self, observations: Array) -> None:
-        """Warn if the module passes large values to its layers."""
-        module, rows = (
-            copy.deepcopy(self._module),
-            to_tensor(observations[:INFERENCE_ROWS_MAX], self._shape, self._device),
-        )
-        with torch.random.fork_rng(devices=[]), threads(1):
-            size = largest_layer_input(module, lambda: module(rows, None, None))
-        if size > LAYER_INPUT_MAX:
-            warn(
-                "rl.unscaled_inputs",
-                f"the layers of the custom model get values as large as {size:.0f}, and may not learn. Images, "
-                "indexes and features that it computes with are not standardized. Scale them yourself, or set "
-                'observation_filter="MeanStdFilter"',
-                key="",
-            )
 
     def values(self, observations: Array, memory: Array) -> Array:
         """See ActorCritic."""

@@ -99,22 +99,3 @@ def _needs_units(name: str, operands: list[Tensor]) -> bool:
     if name == "linear" or name.startswith("conv"):  # a frozen layer, trained elsewhere
         return any(isinstance(operand, nn.Parameter) and not operand.requires_grad for operand in operands)
     return bool(NEED_UNITS.fullmatch(name))
-
-
-def largest_layer_input(module: nn.Module, call: Callable[[], object]) -> float:
-    """Return the largest magnitude that a call passes to the module's linear and convolutional layers."""
-    sizes = [0.0]
-    hooks = [
-        layer.register_forward_pre_hook(
-            lambda _, inputs: sizes.extend(float(x.abs().max()) for x in inputs if isinstance(x, Tensor) and x.numel())
-        )
-        for layer in module.modules()
-        if isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d)
-    ]
-    try:
-        with torch.no_grad():
-            call()
-    finally:
-        for hook in hooks:
-            hook.remove()
-    return max(sizes)
