@@ -17,7 +17,7 @@ from zmesh._jobs.record import Record
 from zmesh._options import environments
 from zmesh._options.init import check_others
 from zmesh._version import __version__
-from zmesh.exceptions import ConfigError, MeshError
+from zmesh.exceptions import ConfigError
 
 
 class JobStatus(enum.StrEnum):
@@ -117,24 +117,13 @@ class JobSubmissionClient:
         if is_url:
             self._node = internal.find_ray_node(address)
         if api.is_initialized() and self._address not in ("auto", "local"):
-            self._check_mesh(must_respond=is_url)
+            self._check_mesh()
         internal.init_for_any_python(self._node)
 
-    def _check_mesh(self, *, must_respond: bool) -> None:
-        """Raise ConfigError if the address belongs to another mesh, because jobs use this program's connection.
-
-        Args:
-            must_respond: Whether to raise the error of a node that does not respond, instead of warning. Only URLs are
-                this strict, because a connected program may pass any other address without using it.
-        """
+    def _check_mesh(self) -> None:
+        """Raise unless the address is that of a running node of this program's mesh, whose connection jobs use."""
         address = redact(self._address)
-        try:
-            node = lifecycle.status(internal.find_ray_node(self._node))["node"]
-        except MeshError as error:
-            if must_respond:
-                raise
-            warn("jobs.other_mesh", f"jobs go to this program's mesh instead of {address}: {error}")
-            return
+        node = lifecycle.status(internal.find_ray_node(self._node))["node"]
         if node not in cluster.python_versions():
             raise ConfigError(
                 f"this program is connected to another mesh than that of {address}: call shutdown() first"

@@ -244,7 +244,6 @@ print(ray.get(ray.remote(os.path.getsize).remote("download")))
     assert str(2**30) in output
 
 
-@pytest.mark.expects_warnings("init.ignored_arguments")
 def test_init_replaces_the_connection_of_a_job_client_only_until_the_program_uses_it(sh, tmp_path):
     (tmp_path / "program.py").write_text("""
 import pytest, ray
@@ -258,16 +257,17 @@ client.list_jobs()
 actor = ray.remote(dict).remote(key=1)
 with pytest.raises(RuntimeError):
     ray.init(namespace="too late")
-assert ray.get(actor.get.remote("key")) == 1
+with pytest.raises(ValueError, match="cannot apply namespace"):
+    ray.init(namespace="too late", ignore_reinit_error=True)
+print("value", ray.get(actor.get.remote("key")))
 """)
-    assert "init() ignores namespace," in sh(f"{HEAD}; python program.py")
+    assert "value 1" in sh(f"{HEAD}; python program.py")
 
 
-@pytest.mark.expects_warnings("connect.other_listener")
-def test_a_url_that_may_be_a_tunnel_gives_a_warning(sh):
+def test_a_url_that_may_be_a_tunnel_is_refused(sh):
     assert "tunnel" not in sh(f"{HEAD}; ray job list --address http://127.0.0.1:$WEB")
     with socket.create_server(("127.0.0.1", 0)) as tunnel:
-        assert "tunnel" in sh(f"ray job list --address http://127.0.0.1:{tunnel.getsockname()[1]}")
+        assert "tunnel" in sh(f"ray job list --address http://127.0.0.1:{tunnel.getsockname()[1]} && exit 1; true")
 
 
 @pytest.mark.expects_warnings("as_ray.truncated_list")
@@ -284,7 +284,6 @@ print(status, subprocess.getoutput("ray list tasks --limit 2"))
     assert "listing 2 of " in output
 
 
-@pytest.mark.expects_warnings("jobs.other_mesh")
 def test_a_job_client_never_uses_the_wrong_one_of_two_clusters(sh, tmp_path):
     other = free_ports()
     (tmp_path / "program.py").write_text(f"""
@@ -294,10 +293,12 @@ for scheme in "http://", "":
     JobSubmissionClient(scheme + "127.0.0.1:" + os.environ["PORT"])
 with pytest.raises(ValueError, match="another mesh"):
     JobSubmissionClient("127.0.0.1:{other}")
-JobSubmissionClient("absent")
+with pytest.raises(Exception, match="absent"):
+    JobSubmissionClient("absent")
+print("refused")
 """)
     sh(f"{HEAD}; ray start --head --node-ip-address 127.0.0.1 --port {other}")
-    assert "instead of absent" in sh("python program.py")
+    assert "refused" in sh("python program.py")
 
 
 def test_stop_continues_after_an_error(monkeypatch):

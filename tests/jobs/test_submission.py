@@ -34,12 +34,10 @@ def test_an_http_address_connects_to_the_node_on_that_host(caplog):
         lifecycle.stop("submission", now=True)
 
 
-@pytest.mark.expects_warnings("jobs.other_mesh")
-def test_a_connected_program_gets_an_error_for_an_unresponsive_url_and_a_warning_for_a_name(monkeypatch, caplog):
+def test_a_connected_program_gets_an_error_for_an_unresponsive_address(monkeypatch):
     monkeypatch.setattr(internal, "find_ray_node", lambda address: "other")
     monkeypatch.setattr(lifecycle, "status", Mock(side_effect=NotRunningError("it does not respond")))
     with zmesh.init(local=True):
-        with pytest.raises(NotRunningError, match="does not respond"):
-            JobSubmissionClient("http://127.0.0.1:8265")
-        JobSubmissionClient("other")
-    assert "jobs go to this program's mesh instead of other: it does not respond" in caplog.text
+        for address in ("http://127.0.0.1:8265", "other"):
+            with pytest.raises(NotRunningError, match="does not respond"):
+                JobSubmissionClient(address)

@@ -171,15 +171,12 @@ def init(
             _start_session(arguments, logging_level, ignore_reinit_error)
             return Context(_information(), connected=True)
         imported = not _has_own_session() and is_called_at_module_level()  # a task imports a module with init()
+        if not (_is_pinned or imported) and _replace_job_session(arguments, logging_level):
+            return Context(_information(), connected=True)
         if not (ignore_reinit_error or _is_pinned or imported):
-            if _replace_job_session(arguments, logging_level):
-                return Context(_information(), connected=True)
             init_settings.check_reinit(arguments, *((_init_site, _init_arguments) if _has_own_session() else ("", {})))
         elif _is_for_jobs and (ignored := ", ".join(sorted(arguments.keys() - {"address"}))):
-            warn(
-                "init.ignored_arguments",
-                f"init() ignores {ignored}, because a job client has connected. Call init() first",
-            )
+            raise ConfigError(f"init() cannot apply {ignored}, because a job client has connected. Call init() first")
         return Context(_information(), connected=False)
 
 

@@ -20,9 +20,9 @@ from dask.utils import funcname, key_split
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._api.cluster import nodes
-from zmesh._base.log import warn
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values.serialization import current_pickle
+from zmesh.exceptions import ConfigError
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, StoreLease, replace_partds
 from zmesh.util._private_api import private_api
@@ -36,8 +36,8 @@ __all__ = ["get", "persist"]
 _RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
 _COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
 _GROUPING = ("shuffle-group", "groupby-part")  # the tasks of Bag.groupby that assign keys to partitions
-_STORE_WARNING = (
-    "dask.array.store into a numpy array or memmap leaves it unchanged, as workers write to their own copies. Use "
+_STORE_ERROR = (
+    "dask.array.store into a numpy array or memmap would leave it unchanged, as workers write to their own copies. Use "
     "`target[...] = array.compute()`, or store into a Zarr array that all hosts can reach"
 )
 
@@ -57,6 +57,7 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
 
     Raises:
         KeyError: A key is not in the graph.
+        ConfigError: The graph stores into a NumPy array.
         TaskError: A task raised an exception; the error is also an instance of its class. The other tasks are
             cancelled.
 
@@ -76,6 +77,7 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
         except BaseException:
             for ref in completions.values():
                 api.cancel(ref)
+                ref.future()  # marks its error as read
             raise
         lease.release()
         return nested_get(keys, dict(zip(refs, values, strict=True)))
@@ -150,7 +152,7 @@ def _submit(
     graph, _ = cull(convert_legacy_graph(dsk if hasattr(dsk, "keys") else dsk.__dask_graph__()), keys)
     graph = {key: _with_key(node, key) for key, node in graph.items()}
     if any(_stores_into_memory(node, graph) for node in graph.values()):
-        warn("dask.store", _STORE_WARNING)
+        raise ConfigError(_STORE_ERROR)
     internal.check_module_variables(graph)
     hashes_keys = _hashes_keys_on_several_hosts(graph)
     replace_partds(graph, lease)

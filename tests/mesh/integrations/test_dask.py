@@ -161,17 +161,15 @@ def test_dask_array_assertion_helper_works_with_the_zmesh_scheduler():
 
 
 @pytest.mark.parametrize("size", [4, 200_000])
-@pytest.mark.expects_warnings("dask.store")
-def test_storing_a_dask_array_into_an_in_memory_target_warns(size, caplog, tmp_path):
+def test_storing_a_dask_array_into_an_in_memory_target_raises(size, tmp_path):
     import dask.array
     import numpy
 
     source = dask.array.from_array(numpy.ones(size), chunks=size // 2) + 1
     source.store(FileTarget(tmp_path), lock=False)
     assert len(list(tmp_path.iterdir())) == 2
-    assert "dask.array.store" not in caplog.text
-    source.store(numpy.zeros(size))
-    assert "leaves it unchanged" in caplog.text
+    with pytest.raises(zmesh.exceptions.ConfigError, match="would leave it unchanged"):
+        source.store(numpy.zeros(size))
 
 
 class FileTarget:

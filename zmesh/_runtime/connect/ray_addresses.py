@@ -1,12 +1,10 @@
 """Translates Ray addresses, such as "auto" and ray:// or http:// URLs, into zmesh node names and addresses."""
 
 import contextlib
-import functools
 import os
 from typing import Any
 from urllib.parse import urlsplit
 
-from zmesh._base.log import warn
 from zmesh._base.urls import redact
 from zmesh._runtime.connect.connect import parse_remote_address
 from zmesh._runtime.host import addresses, machine, rundir
@@ -113,7 +111,7 @@ def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
         numeric = own_address(host)
         node = max(nodes, key=lambda node: (port in (node["port"], *_other_ports(node)), node.get("host") == numeric))
         if port not in (0, node["port"], *_other_ports(node)) and numeric:
-            _warn_of_tunnel(host, port, node["name"])
+            _refuse_tunnel(host, port, node["name"])
         return str(node["name"])
     ports = first_ports if own_address(host) else (*first_ports, machine.DEFAULT_PORT, HEAD_PORT)
     for candidate in ports:
@@ -125,12 +123,9 @@ def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
     )
 
 
-@functools.cache
-def _warn_of_tunnel(host: str, port: int, name: str) -> None:
+def _refuse_tunnel(host: str, port: int, name: str) -> None:
     if not machine.why_unreachable(host, port):
-        warn(
-            "connect.other_listener",
-            f"using the node {name!r} on this machine, although another program listens on port {port}. "
-            "If that is a tunnel to a cluster, note that zmesh has no Jobs REST server: "
-            "give the HOST:PORT of one of its nodes",
+        raise ConfigError(
+            f"another program listens on port {port}. If that is a tunnel to a cluster, give the HOST:PORT of one of "
+            f"its nodes, since zmesh has no Jobs REST server. For the node on this machine, give its name, {name!r}"
         )
