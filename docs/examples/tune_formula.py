@@ -23,7 +23,7 @@ def main() -> None:
 
     space = {"x": tune.uniform(-5, 5), "y": tune.uniform(-5, 5)}
     started = perf_counter()
-    results = tune.minimize(height, space, num_samples=2_000)
+    results = tune.minimize(height, space, num_samples=2_000, reuse_actors=True)  # these trials take microseconds
     seconds = perf_counter() - started
     best = results.best
     print(f"{len(results):,} trials in {seconds:.2f} s")

@@ -57,7 +57,11 @@ def main() -> None:
     space = {"fast": tune.randint(2, 40), "more": tune.randint(2, 160), "band": tune.uniform(0, 0.02)}
     started = perf_counter()
     results = tune.maximize(
-        tune.with_parameters(back_test, prices=prices), space, metric="whole", num_samples=given.trials
+        tune.with_parameters(back_test, prices=prices),
+        space,
+        metric="whole",
+        num_samples=given.trials,
+        reuse_actors=True,
     )
     print(f"{len(results):,} back-tests in {perf_counter() - started:.1f} s")
     print(f"with hindsight: {results.best.metrics['whole']:.2f} a year, by {results.best.config}")

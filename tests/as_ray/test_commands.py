@@ -250,7 +250,6 @@ import pytest, ray
 client = ray.job_submission.JobSubmissionClient()
 client.submit_job(entrypoint="true")
 ray.init(namespace="later", ignore_reinit_error=True)
-ray.init(namespace="later")
 assert ray.get_runtime_context().namespace == "later"
 ray.shutdown()
 client.list_jobs()

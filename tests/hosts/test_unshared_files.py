@@ -202,26 +202,26 @@ def trial(config):
         os.kill(os.getpid(), signal.SIGKILL)
     return config
 
-results = tune.Tuner(trial, param_space={"x": tune.grid_search(list(range(400)))}).fit()
+space = {"x": tune.grid_search(list(range(400)))}
+results = tune.Tuner(trial, param_space=space, tune_config=tune.TuneConfig(reuse_actors=True)).fit()
 print(json.dumps([[result.config["x"] for result in results if result.error], (shared / "attempts").read_text()]))
 """)
     assert (failed, attempts) == ([100], "x")
 
 
-@pytest.mark.expects_warnings("checkpoint.not_shared")
-def test_a_store_warns_on_a_host_that_does_not_share_it(run):
-    (own, shared), errors = run("""
+def test_a_store_raises_on_a_host_that_does_not_share_it(run):
+    (own, error, steps), _ = run("""
 from zmesh.util.checkpoint import Store
 
 @zmesh.remote
 def save(store):
     return [store.save("state", step) for step in range(2)]
 
-zmesh.get([save.remote(Store(top / "states")) for top in (own, shared)])
-print(json.dumps([str(own), str(shared)]))
+error = error_of(lambda: zmesh.get(save.remote(Store(own / "states"))))
+print(json.dumps([str(own), error, zmesh.get(save.remote(Store(shared / "states")))]))
 """)
-    assert errors.count(f"{own}/states on the host host-1 is not the directory of that name on host-0") == 1
-    assert shared not in errors
+    assert f"{own}/states on the host host-1 is not the directory of that name on host-0" in error
+    assert steps == [0, 1]
 
 
 def test_a_checkpoint_directory_that_a_host_lacks_is_explained(run):

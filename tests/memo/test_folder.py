@@ -79,3 +79,14 @@ def test_a_store_has_the_last_states_and_passes_over_a_damaged_one(
     assert (store.steps("../a.b"), store.load("../a.b")) == ([1], "back")
     store.delete("../a.b")
     assert os.listdir(tmp_path) == []
+
+
+def test_a_checkpoint_reaches_the_disk_before_an_older_one_is_removed(tmp_path, monkeypatch):
+    from zmesh.util.checkpoint import Store
+
+    store, synced = Store(tmp_path, keep=1), []
+    store.save("state", 0)
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_ino, store.steps("state"))))
+    store.save("state", 1)
+    (file,) = (tmp_path / "state").iterdir()
+    assert synced == [(file.stat().st_ino, [0]), (file.parent.stat().st_ino, [0, 1])]

@@ -22,7 +22,13 @@ from tests.releases.surface_live import live_change, observed_mesh
 RECORD = Path(__file__).with_name("surface.json.gz")
 CHANGELOG = Path(__file__).resolve().parents[2] / "docs/reference/changelog.md"
 # {entry of the record that has gone or changed: words of its upgrade step in the changelog}
-UPGRADE_STEPS = {"zmesh.tune.execution:": "Import names from the paths that the manual shows"}
+UPGRADE_STEPS = {
+    "zmesh.tune.execution:": "Import names from the paths that the manual shows",
+    **{
+        f"zmesh.{library}:CheckpointConfig.warn_without_score": "`warn_without_score` is gone"
+        for library in ("air", "train", "tune")
+    },
+}
 OBSERVATIONS_MAX = 5  # on a busy machine, some counters and reports appear late
 
 

@@ -62,7 +62,6 @@ def is_backed_up(folder: pathlib.Path, count: int) -> bool:
     return all(len(backup) == count for backup in backups)
 
 
-@pytest.mark.expects_warnings("tune.resumed_from_backup")
 def test_a_run_resumes_on_another_host_after_losing_the_driver_and_its_disk(
     nodes: Nodes,  # noqa: F811
     tmp_path: pathlib.Path,
@@ -89,7 +88,6 @@ def test_a_run_resumes_on_another_host_after_losing_the_driver_and_its_disk(
     assert output == "10 True\n"
 
 
-@pytest.mark.expects_warnings("tune.resumed_from_backup")
 def test_older_checkpoints_survive_the_loss_of_two_successive_driver_hosts(
     nodes: Nodes,  # noqa: F811
     tmp_path: pathlib.Path,

@@ -16,7 +16,7 @@ EPOCHS = 7
 
 @pytest.fixture(scope="module", autouse=True)
 def mesh():
-    with zmesh.init("local", num_cpus=2):
+    with zmesh.init("local", num_cpus=2, labels={"trusted-network": "true"}):
         yield
 
 

@@ -1,6 +1,7 @@
 """The public API of trainers, with the ranks running in the test's process."""
 
 import copy
+import os
 import pathlib
 import tempfile
 from collections.abc import Iterator
@@ -375,11 +376,10 @@ def test_a_rank_may_hold_a_checkpoint_while_it_reports_others(workers: int) -> N
     assert result.return_value == [max(1, workers) * [epoch] for epoch in "012"]
 
 
-@pytest.mark.expects_warnings("tune.missing_score")
-def test_a_missing_checkpoint_score_attribute_causes_a_warning(caplog) -> None:
-    run = RunConfig(checkpoint_config=CheckpointConfig(checkpoint_score_attribute="los"))
-    DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
-    assert "'los' is missing from the report, which contains 'loss'" in caplog.text
+def test_a_missing_checkpoint_score_attribute_is_an_error() -> None:
+    run = RunConfig(checkpoint_config=CheckpointConfig(num_to_keep=1, checkpoint_score_attribute="los"))
+    with pytest.raises(ConfigError, match="'los' is missing from a report with a checkpoint, which contains 'loss'"):
+        DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
 
 
 @pytest.mark.slow  # CI installs the extras for slow tests
@@ -445,3 +445,15 @@ def test_a_run_resumes_only_with_the_same_config(tmp_path):
         config = {"names": [None, "in/valid"], "lr": lr}
         with pytest.raises(WorkerGroupError) if lr == 1 else pytest.raises(ConfigError, match="differs in lr "):
             DataParallelTrainer(report_named, train_loop_config=config, run_config=RunConfig("run", tmp_path)).fit()
+
+
+def test_a_checkpoint_reaches_the_disk_before_an_older_one_is_deleted(tmp_path, monkeypatch):
+    def names():
+        return sorted(path.name[-1] for path in (tmp_path / "run/checkpoints").glob("checkpoint_*"))
+
+    synced = {}
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.update({os.fstat(fd).st_ino: names()}))
+    run = RunConfig("run", tmp_path, checkpoint_config=CheckpointConfig(num_to_keep=1))
+    result = DataParallelTrainer(epochs, train_loop_config={"epochs": 2}, run_config=run).fit()
+    assert synced[os.stat(os.path.join(result.checkpoint.path, "rank-0")).st_ino] == ["1", "2"]
+    assert names() == ["2"]

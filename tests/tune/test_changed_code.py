@@ -1,17 +1,24 @@
-"""A search warns if it resumes with other code."""
+"""A search resumes by name only with the same code and data."""
 
+import contextlib
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
 import pytest
 
 import zmesh
 from zmesh import tune
+from zmesh.exceptions import ConfigError
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
-from zmesh.tune._code import code_fingerprint
 
 SCRIPT = """
 import functools
 
+OFFSET = 1
+
 def helper(x):
-    return x + 1 if x in {"a", "b", 0} else helper(0)
+    return x + OFFSET if x in {"a", "b", 0} else helper(0)
 
 def train(config):
     return [helper(x) * 2 for x in [config["x"]]][0]
@@ -35,18 +42,7 @@ def define(expression, old="", new=""):
     return eval(expression, names)
 
 
-@pytest.mark.parametrize(
-    "expression",
-    [
-        *("train", "functools.partial(train)", "decorate(train)", "functools.cache(train)"),
-        *("Steps", "Objective()", "Objective().__call__", "Trainer(train).as_trainable().function"),
-    ],
-)
-def test_a_fingerprint_changes_with_the_code_only(expression):
-    original = code_fingerprint(define(expression))
-    assert code_fingerprint(define(expression, "\n", "  # a comment\n\n")) == original
-    assert code_fingerprint(define(expression, "* 2", "* 3")) != original
-    assert code_fingerprint(define(expression, "x + 1", "x - 1")) != original
+pytestmark = pytest.mark.expects_warnings("tune.interrupted")
 
 
 class Interrupt(tune.Callback):
@@ -54,17 +50,69 @@ class Interrupt(tune.Callback):
         raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize("expression", ["train", "Steps"])
-@pytest.mark.parametrize("is_edited", [False, True])
-@pytest.mark.expects_warnings("tune.changed_code", "tune.interrupted")
-def test_resuming_warns_of_an_edit(tmp_path, caplog, capsys, expression, is_edited):
-    def search(trainable, *callbacks):
-        config = tune.RunConfig(name="search", storage_path=tmp_path, callbacks=list(callbacks))
-        return tune.Tuner(trainable, param_space={"x": tune.grid_search([1, 2, 3])}, run_config=config).fit()
+@pytest.fixture
+def search(tmp_path):
+    """Return a function that runs a named search. The first one is interrupted."""
+    callbacks = [Interrupt()]
+
+    def fit(trainable, space):
+        config = tune.RunConfig(name="search", storage_path=tmp_path, callbacks=callbacks.copy(), verbose=0)
+        tuner = tune.Tuner(trainable, param_space=space, run_config=config)
+        if not callbacks:
+            return tuner.fit()
+        callbacks.clear()
+        with pytest.raises(KeyboardInterrupt):
+            tuner.fit()
 
     with zmesh.testing.mesh():
-        with pytest.raises(KeyboardInterrupt):
-            search(define(expression), Interrupt())
-        assert len(search(define(expression, "* 2", "* 3" if is_edited else "* 2"))) == 3
-    assert "resuming the experiment" in capsys.readouterr().err
-    assert (f"the code of {expression} has changed" in caplog.text) == is_edited
+        yield fit
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        *("train", "functools.partial(train)", "decorate(train)", "Steps", "Objective()", "Objective().__call__"),
+        "Trainer(lambda config: train(config))",
+    ],
+)
+def test_an_edit_is_refused_unless_it_is_a_comment(search, expression):
+    space = {"x": tune.grid_search([1, 2, 3])}
+    space = {"train_loop_config": space} if "Trainer" in expression else space
+    search(define(expression), space)
+    for edit in (("* 2", "* 3"), ("x + OFFSET", "x - OFFSET"), ("OFFSET = 1", "OFFSET = 2")):
+        with pytest.raises(ConfigError, match="differs from this one in its code"):
+            search(define(expression, *edit), space)
+    results = search(define(expression, "\n", "  # a comment\n\n"), space)
+    assert (len(results), results.errors) == (3, [])
+
+
+DATA = {
+    "number": lambda n: n,
+    "array": lambda n: np.arange(100_000) == n,
+    "path": lambda n: Path(f"{n}.csv"),
+    "object": lambda n: SimpleNamespace(layer=SimpleNamespace(size=n)),
+}
+
+
+@pytest.mark.parametrize("kind", DATA)
+@pytest.mark.parametrize("place", ["parameter", "constant", "grid", "variable"])
+def test_other_data_is_refused(search, kind, place):
+    def attempt(number):
+        values = {name: DATA[kind](number if name == place else 0) for name in ("parameter", "constant", "grid")}
+        variable = [DATA[kind](number if place == "variable" else 0)]
+        trainable = tune.with_parameters(lambda config, data: len(variable), data=values["parameter"])
+        return search(trainable, {"a": values["constant"], "b": tune.grid_search([values["grid"], 7, 8])})
+
+    attempt(1)
+    with pytest.raises(ConfigError, match="differs"):
+        attempt(2)
+    assert len(attempt(1)) == 3
+
+
+def test_restore_resumes_with_other_code(search, tmp_path):
+    search(define("train"), {"x": tune.grid_search([1, 2, 3])})
+    results = None
+    while results is None:
+        with contextlib.suppress(KeyboardInterrupt):  # the stored callback interrupts after each trial
+            results = tune.Tuner.restore(tmp_path / "search", define("train", "* 2", "* 3")).fit()
+    assert len(results) == 3

@@ -96,7 +96,7 @@ def test_trials_restart_if_both_hosts_with_their_checkpoints_die(mesh: Nodes, tm
 
 
 @pytest.mark.parametrize("driver_notices", [False, True])
-@pytest.mark.expects_warnings("tune.not_saved", "tune.resumed_from_backup")
+@pytest.mark.expects_warnings("tune.not_saved")
 def test_another_host_resumes_the_search_after_the_driver_host_and_its_disk_are_lost(
     mesh: Nodes, tmp_path: pathlib.Path, driver_notices: bool
 ) -> None:
@@ -153,7 +153,6 @@ def test_a_backup_is_initialized_without_waiting_for_the_next_host_discovery(
 
 
 @pytest.mark.parametrize(("is_new", "expected"), [(False, 1), (True, None)])
-@pytest.mark.expects_warnings("tune.resumed_from_backup")
 def test_a_new_search_ignores_the_backup_of_a_finished_one(
     mesh: Nodes, tmp_path: pathlib.Path, is_new: bool, expected: int | None
 ) -> None:
@@ -173,7 +172,6 @@ def test_a_new_search_ignores_the_backup_of_a_finished_one(
     ("change", "expected"),
     [("nothing", None), ("node restarted", None), ("another machine", 1), ("node lost", 1), ("directory kept", 1)],
 )
-@pytest.mark.expects_warnings("tune.resumed_from_backup")
 def test_a_deleted_directory_is_restored_only_if_its_host_was_lost(mesh, tmp_path, change, expected):
     folder = tmp_path / "study"
     with zmesh.init(mesh.all[0].name):

@@ -17,6 +17,7 @@ import pytest
 
 import zmesh
 import zmesh.testing
+from tests.tune.records import Record
 from zmesh import tune
 from zmesh._runs import scratch
 from zmesh.exceptions import ConfigError, TuneError
@@ -185,7 +186,7 @@ def test_non_finite_metrics_cause_a_single_warning(caplog: pytest.LogCaptureFixt
 
 @pytest.mark.expects_warnings("tune.interrupted")
 def test_an_interrupted_search_can_resume_with_more_samples(caplog: pytest.LogCaptureFixture) -> None:
-    ran = []
+    ran = Record()
 
     def train(config: dict[str, Any]) -> float:
         ran.append(config["x"])
@@ -202,7 +203,7 @@ def test_an_interrupted_search_can_resume_with_more_samples(caplog: pytest.LogCa
 
 @pytest.mark.expects_warnings("tune.interrupted")
 def test_an_interrupted_trial_resumes_from_its_latest_checkpoint() -> None:
-    start_steps = []
+    start_steps = Record()
 
     def train(config: dict[str, Any]) -> None:
         checkpoint = tune.get_checkpoint()

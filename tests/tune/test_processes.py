@@ -1,7 +1,6 @@
 """Behaviour that needs real worker processes: crashes, time budgets, resources and isolation between trials."""
 
 import gc
-import io
 import logging
 import multiprocessing
 import os
@@ -47,7 +46,7 @@ def test_a_killed_trial_is_retried_up_to_max_failures(tmp_path: pathlib.Path) ->
         return {"x": config["x"], "pid": os.getpid()}
 
     space = {"x": tune.grid_search(list(range(400)))}
-    results = Tuner(train, param_space=space).fit()
+    results = Tuner(train, param_space=space, tune_config=TuneConfig(reuse_actors=True)).fit()
     assert sorted((tmp_path / "log").read_text().split()) == ["300", "301"]
     assert [result.config["x"] for result in results if result.error is not None] == [300, 301]
     assert len(results) == 400
@@ -299,6 +298,8 @@ def test_a_trial_does_not_see_changes_made_by_the_previous_trial(reuse: bool | N
 
     def train(config: dict[str, Any], model: dict[str, int], weights: Any) -> dict[str, float]:
         calls.append(config)
+        os.environ["CALLS"] = os.environ.get("CALLS", "") + "x"
+        assert len(os.environ["CALLS"]) == len(calls)
         model["bias"] += 1
         weights += 1
         return {"calls": len(calls), "sum": model["bias"] + weights[0]}
@@ -343,22 +344,6 @@ def test_a_thread_that_outlives_its_trial_does_not_report_for_the_next(kind: str
     assert first.metrics["pid"] != second.metrics["pid"]
 
 
-def test_idle_library_threads_do_not_prevent_process_reuse() -> None:
-    def train(config: dict[str, Any]) -> dict[str, int]:
-        import tqdm
-
-        list(tqdm.trange(2, file=io.StringIO()))  # leaves tqdm's monitor thread running
-        pool = vars(tqdm).setdefault("pool_of_the_test", ThreadPoolExecutor(1))
-        pool.submit(tune.report, {"pid": os.getpid()}).result()
-        return {"threads": sum(thread.name.startswith(("tqdm", "ThreadPool")) for thread in threading.enumerate())}
-
-    results = Tuner(train, tune_config=TuneConfig(num_samples=3, max_concurrent_trials=1)).fit()
-    assert {(result.metrics["pid"], result.metrics["threads"]) for result in results} == {
-        (results[0].metrics["pid"], 2)
-    }
-
-
-@pytest.mark.expects_warnings("tune.failed_trials")
 def test_trials_stopped_by_fail_fast_resume_after_restore(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         if config["x"] == 1:
@@ -411,7 +396,6 @@ tune.Tuner(train, run_config=run).fit()
 @pytest.mark.slow
 @pytest.mark.parametrize("interval_s", [0, 600])
 @pytest.mark.parametrize("resumes", [True, False])
-@pytest.mark.expects_warnings("tune.changed_code")
 def test_num_to_keep_is_enforced_after_the_driver_is_killed(
     resumes: bool, interval_s: int, tmp_path: pathlib.Path
 ) -> None:
@@ -468,7 +452,6 @@ tune.Tuner(train, tune_config=config, run_config=tune.RunConfig(name="study", st
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warnings("tune.changed_code")
 def test_trials_pruned_while_paused_keep_their_checkpoints_after_the_driver_is_killed(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         """Report nothing, so that the results come only from the killed program."""

@@ -19,6 +19,7 @@ import pytest
 
 import zmesh
 import zmesh.testing
+from tests.tune.records import Record
 from zmesh import tune
 from zmesh.exceptions import ConfigError, SerializationError, TuneError
 from zmesh.tune import RunConfig, TuneConfig, Tuner
@@ -350,10 +351,10 @@ def test_an_unpicklable_report_fails_only_its_trial() -> None:
 
 @pytest.mark.parametrize(
     ("stop", "warnings"),
-    [({"loss": 0.1}, ["stop_direction"]), ({"loss": 100}, []), ({"los": 1}, ["missing_stop_metric"])],
+    [({"loss": 0.1}, []), ({"loss": 100}, []), ({"los": 1}, ["missing_stop_metric"])],
 )
-@pytest.mark.expects_warnings("tune.missing_stop_metric", "tune.stop_direction")
-def test_a_stop_condition_warns_if_it_stops_trials_at_once_or_never_applies(stop, warnings, caplog) -> None:
+@pytest.mark.expects_warnings("tune.missing_stop_metric")
+def test_a_stop_condition_warns_if_it_never_applies(stop, warnings, caplog) -> None:
     def train(config: dict[str, Any]) -> None:
         for loss in (2, 1):
             tune.report({"loss": loss})
@@ -416,7 +417,7 @@ def test_report_outside_a_trial_does_nothing() -> None:
 
 @pytest.mark.expects_warnings("tune.interrupted")
 def test_an_interrupted_search_resumes_by_name_without_repeating_finished_trials() -> None:
-    ran = []
+    ran = Record()
 
     def train(config: dict[str, Any]) -> dict[str, float]:
         ran.append(config["x"])
@@ -445,7 +446,7 @@ def test_an_interrupted_search_resumes_by_name_without_repeating_finished_trials
 @pytest.mark.parametrize("is_sampled", [False, True])
 @pytest.mark.expects_warnings("tune.interrupted")
 def test_a_search_resumes_with_constant_refs_but_not_with_sampled_refs(is_sampled: bool) -> None:
-    interrupts = [KeyboardInterrupt()]
+    interrupts = Record([KeyboardInterrupt()])
 
     def train(config: dict[str, Any]) -> int:
         if config["x"] == 2 and interrupts:
@@ -676,14 +677,12 @@ def test_a_trial_that_ignores_its_checkpoint_causes_a_warning(caplog) -> None:
     assert "without calling tune.get_checkpoint" in caplog.text
 
 
-@pytest.mark.expects_warnings("tune.changed_space")
-def test_resuming_with_a_changed_constant_warns(caplog):
+def test_resuming_with_a_changed_constant_is_refused():
     space = {"x": tune.grid_search([1, 2]), "model": {"scale": 1, "layers": (2, 3)}}
     path = Tuner(squares, param_space=space).fit().experiment_path
     Tuner.restore(path, squares, param_space=space).fit()
-    assert "differs" not in caplog.text
-    Tuner.restore(path, squares, param_space=space | {"model": {"scale": 100, "layers": (2, 3)}}).fit()
-    assert "param_space differs in model/scale from" in caplog.text
+    with pytest.raises(ConfigError, match="differs in model/scale"):
+        Tuner.restore(path, squares, param_space=space | {"model": {"scale": 100, "layers": (2, 3)}}).fit()
 
 
 def test_a_trial_resumed_at_its_iteration_limit_does_not_exceed_it():

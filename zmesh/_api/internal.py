@@ -24,7 +24,7 @@ from zmesh._api.shares import repeatable_changes as repeatable_changes
 from zmesh._core.object_values import node_of
 from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices
-from zmesh._runtime.program import generators, preload, ray_mode
+from zmesh._runtime.program import preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import definitions, module_constants, serialization
@@ -260,11 +260,6 @@ def load_private_copy(read: Callable[[], T]) -> T:
     definitions.run_with(defined)
     definitions.forget_tasks()
     return value
-
-
-def reseed_generators() -> None:
-    """Seed the global random number generators of this process from the operating system."""
-    generators.reseed()
 
 
 def heavy_modules(values: Iterable[Any]) -> list[str]:

@@ -18,6 +18,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._base.files.local import exists
 from zmesh._base.files.locations import is_url, plain_path
 from zmesh._base.urls import join, redact
+from zmesh._runs.durability import sync
 from zmesh._runs.storage import Storage
 from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import serialization
@@ -65,8 +66,8 @@ class Folder:
         """Return the path or URL of a file for messages, without credentials."""
         return redact(join(self.path, name))
 
-    def write(self, name: str, value: Any) -> None:
-        """Write a value to the file `name`, which may include subfolders.
+    def write(self, name: str, value: Any, *, is_durable: bool = False) -> None:
+        """Write a value to the file `name`, which may include subfolders. See `write_bytes` for `is_durable`.
 
         Raises:
             SerializationError: The value cannot be pickled, or contains refs, which do not outlive their program.
@@ -76,13 +77,14 @@ class Folder:
         checksum = 0
         for part in parts:
             checksum = zlib.crc32(part, checksum)
-        self.write_bytes(name, [*parts, checksum.to_bytes(_CHECKSUM_BYTES, "little")])
+        self.write_bytes(name, [*parts, checksum.to_bytes(_CHECKSUM_BYTES, "little")], is_durable=is_durable)
 
-    def write_bytes(self, name: str, parts: list[Any], *, replace: bool = True) -> None:
+    def write_bytes(self, name: str, parts: list[Any], *, replace: bool = True, is_durable: bool = False) -> None:
         """Write bytes to the file `name` atomically.
 
         Args:
             replace: If two processes write the same file, keep the last version instead of the first.
+            is_durable: Wait until the file would survive a power failure.
 
         Raises:
             OSError: As for `write`.
@@ -96,6 +98,8 @@ class Folder:
         try:
             with open(partial, "wb") as file:
                 file.writelines(parts)
+            if is_durable:
+                sync(partial)
             if replace:
                 os.replace(partial, path)
             else:
@@ -104,6 +108,8 @@ class Folder:
             with contextlib.suppress(OSError):
                 os.unlink(partial)
             raise
+        if is_durable:
+            sync(os.path.dirname(path))
 
     def read_bytes(self, name: str) -> bytearray | None:
         """Return the content of a file, or None if it is missing."""

@@ -50,6 +50,8 @@ class MeshStore(distributed.Store):  # type: ignore[misc]  # torch may be absent
         """Return the number of keys."""
         return int(self._call("num_keys"))
 
+    deleteKey, getNumKeys = delete_key, num_keys
+
     def clone(self) -> "MeshStore":
         """Return a store that another thread can use, which this one is."""
         return self

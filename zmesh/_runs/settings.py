@@ -82,13 +82,13 @@ class CheckpointConfig:
                     "report(metrics, checkpoint=...)"
                 )
 
-    def warn_without_score(self, metrics: dict[str, Any]) -> None:
-        """Warn if a checkpoint's report lacks the score metric, in which case the checkpoint ranks last."""
+    def _check_score(self, metrics: dict[str, Any]) -> None:
+        """Raise ConfigError if a checkpoint's report lacks the metric that decides which checkpoints are deleted."""
         key = self.checkpoint_score_attribute
-        if key is not None and lookup(metrics, key, MISSING) is MISSING:
-            warn(
-                "tune.missing_score",
-                f"checkpoint_score_attribute {key!r} is missing from the report, which contains {keys(metrics)}",
+        if key is not None and self.num_to_keep is not None and lookup(metrics, key, MISSING) is MISSING:
+            raise ConfigError(
+                f"checkpoint_score_attribute {key!r} is missing from a report with a checkpoint, which contains "
+                f"{keys(metrics)}. Report it with every checkpoint; NaN ranks last"
             )
 
     def best(self, kept: list[tuple[Any, dict[str, Any]]]) -> list[tuple[Any, dict[str, Any]]]:

@@ -158,7 +158,8 @@ class DataParallelTrainer:
 
         train.__name__ = type(self).__name__
         keys = "train_loop_config", "scaling_config"
-        trainable = TrainableSpec(train, run_config=replace(self._run, callbacks=()), keys=keys)
+        origin = self._function, self._arguments, self._datasets
+        trainable = TrainableSpec(train, run_config=replace(self._run, callbacks=()), keys=keys, origin=origin)
         min_ranks = self._scaling.least
         if not min_ranks:  # with num_workers=0, the function runs in the trial's process
             return trainable

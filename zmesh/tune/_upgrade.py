@@ -14,7 +14,7 @@ def upgrade_tables(connection: sqlite3.Connection) -> None:
 
 def upgrade_metadata(metadata: dict[str, Any]) -> dict[str, Any]:
     """Return the metadata of a `study.db` with all keys that detect changes. None stands for "not recorded"."""
-    return {"values": None, "objects": None, "numbers": {}, "code": {}} | metadata
+    return {"values": None, "digests": None} | metadata
 
 
 def upgrade_optuna_search(attributes: dict[str, Any]) -> dict[str, Any]:

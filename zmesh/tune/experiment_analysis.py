@@ -4,7 +4,6 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
-from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_variant
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
@@ -206,9 +205,9 @@ def run(
     )
     defaults = {"failure_config": FailureConfig(max_failures, fail_fast), "checkpoint_config": checkpoints}
     if "checkpoint_config" in settings and checkpoints != CheckpointConfig(checkpoint_at_end=False):
-        warn("tune.ignored_option", "the other checkpoint options have no effect, because checkpoint_config is given")
+        raise ConfigError("checkpoint_config conflicts with the other checkpoint options. Move them into it")
     if "failure_config" in settings and (max_failures or fail_fast):
-        warn("tune.ignored_option", "max_failures and fail_fast have no effect, because failure_config is given")
+        raise ConfigError("failure_config conflicts with max_failures and fail_fast. Move them into it")
     if local_dir is not None:
         defaults["storage_path"] = local_dir
     tune_config, run_config = split_settings({**defaults, **settings})

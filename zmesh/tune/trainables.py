@@ -48,6 +48,7 @@ class TrainableSpec:
         needs: {resource: amount} for a trial and the processes it starts, used to compute how many trials fit. If
             empty, `resources` is used.
         classes: Classes that configs may contain. Their packages are preloaded once per host.
+        origin: The user's code and data, if `function` is zmesh's wrapper of them. A resumed search compares them.
     """
 
     function: Callable[..., Any]
@@ -57,6 +58,7 @@ class TrainableSpec:
     keys: tuple[str, ...] = ()
     needs: dict[str, float] = field(default_factory=dict)
     classes: tuple[type, ...] = ()
+    origin: Any = None
 
     @property
     def __name__(self) -> str:

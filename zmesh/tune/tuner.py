@@ -16,12 +16,12 @@ from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.urls import redact, split_query
 from zmesh._base.validation import check_integer
+from zmesh._memo.calls import digests_of
 from zmesh._runs.metrics import flat, plain
 from zmesh._runs.settings import RunConfig
 from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh._runs.types import FileSystem, Mode
 from zmesh.exceptions import ConfigError
-from zmesh.tune._code import code_fingerprint
 from zmesh.tune._execution.controller import TuneController
 from zmesh.tune._execution.invocation import wrap_trainable_class
 from zmesh.tune._storage.backups import has_backups
@@ -35,7 +35,6 @@ from zmesh.tune.progress import Progress
 from zmesh.tune.result_grid import ResultGrid, load_results
 from zmesh.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler, create_scheduler
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher, create_searcher
-from zmesh.tune.search._objects import Description, describe_objects, describe_settings, have_changed
 from zmesh.tune.search._variants import classes, merged, outline, parts
 from zmesh.tune.search.sample import Domain, Function
 from zmesh.tune.search.searcher import _without_limiter, parse_objectives, restore_state, stateful_searcher
@@ -54,11 +53,6 @@ class TuneConfig:
     When the time budget runs out, the reports so far count. A trial that does not report is interrupted, and killed if
     it is still running 10 s later. Trials that reserve no resources run one per CPU by default.
 
-    By default, a reused process resets the parameters, script variables and the seeds of `random`, NumPy and torch for
-    each trial. It is replaced if a trial calls `torch.distributed.init_process_group`, or leaves behind a timer or a
-    thread that runs your code; threads inside installed packages may remain. With `reuse_actors=True`, script variables
-    and all threads are kept, and a thread's reports count for whichever trial is running.
-
     Attributes:
         metric: The reported metric to optimize. Pass a list for several objectives; see `ResultGrid.pareto`.
         mode: "min" or "max". With several objectives, either one mode for all or a list with one per metric.
@@ -67,7 +61,8 @@ class TuneConfig:
         num_samples: Number of times to sample each grid point. -1 samples until a stopping condition is met.
         max_concurrent_trials: Maximum number of concurrent trials. None runs as many as fit.
         time_budget_s: Time limit for the whole experiment, in seconds or as a timedelta.
-        reuse_actors: Whether one process runs several trials in sequence. If None, it does unless trials use GPUs.
+        reuse_actors: Run several trials in one process, which is faster for short ones. They then share its variables,
+            modules and threads. By default, each trial has a new process.
         trial_name_creator, trial_dirname_creator: Functions that take a `Trial`, with its `trial_id` and `config`, and
             return its name and its directory name.
     """
@@ -202,7 +197,7 @@ class Tuner:
         if isinstance(spec.function, type):
             pauses = isinstance(self._config.scheduler, TrialScheduler) and self._config.scheduler.pauses
             wrapped = wrap_trainable_class(spec.function, self._run.checkpoint_config, pauses)
-            spec = replace(spec, function=wrapped)
+            spec = replace(spec, function=wrapped, origin=spec.function)
         else:
             self._run.checkpoint_config.check_for_function()
         self._trainable = replace(spec, classes=tuple(dict.fromkeys(classes(self._space))))
@@ -214,7 +209,6 @@ class Tuner:
             self._run.check_storage()
         self._infers = _infers_metric  # use the only reported number as the metric
         self._folder: str | None = None  # the directory that `restore` found
-        self._has_stored_space = False  # whether `restore` took the search space from there
         self._storage: Storage | None = None  # its remote storage, if any
         self._ran_in: tuple[str, Storage | None] | None = None  # (directory, storage) of the last `fit`
         self._resumes = _resumes
@@ -313,7 +307,7 @@ class Tuner:
 
         Raises:
             ConfigError: Another program is running an experiment with this name, or an interrupted experiment with this
-                name has a different search space.
+                name has other code, data or a different search space.
             TaskUnschedulableError: No host has the resources for a trial.
             PlacementGroupUnschedulableError: The cluster cannot fit the ranks of a trainer.
             OSError: At the end, checkpoints could not be written or uploaded.
@@ -343,7 +337,7 @@ class Tuner:
                 study,
                 stop=rules.limits,
                 budget_s=self._config.budget_s,
-                reuse=self._config.reuse_actors,
+                reuse=bool(self._config.reuse_actors),
                 log_files=run.log_files,
                 db=db,
                 callbacks=callbacks,
@@ -362,7 +356,6 @@ class Tuner:
             db.close(failure=error)
             raise
         db.close()
-        self._check_stop_direction(study)
         self._report_failures(study, folder)
         return ResultGrid(
             study.trials, study.goals, db.location, db.folder, rules.metric, rules.mode, run.checkpoint_config
@@ -380,11 +373,10 @@ class Tuner:
             self._save_new_experiment(db, name, prefix)
         return study
 
-    def _describe_space(self) -> tuple[dict[str, Any], dict[str, Any], dict[str, list[Description]]]:
-        """Return the search space's domains, flattened values and objects, in forms that compare across programs."""
+    def _describe_space(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the search space's domains and flattened values, in forms that compare across programs."""
         domains = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
-        values = {key: outline(value) for key, value in flat(self._space).items()}
-        return domains, values, describe_objects(self._space)
+        return domains, {key: outline(value) for key, value in flat(self._space).items()}
 
     def _report_failures(self, study: Study, folder: str) -> None:
         """Raise the first error of the trials, or warn of it, as the run's settings say."""
@@ -400,72 +392,36 @@ class Tuner:
                 key=folder,
             )
 
-    def _check_stop_direction(self, study: Study) -> None:
-        """Warn if a limit on a metric that is minimized has stopped most trials at their first report."""
-        metric, stop = study.rules.metric, self._run.stop
-        if study.rules.mode != "min" or not isinstance(stop, dict) or metric is None or metric not in flat(stop):
-            return
-        limit = flat(stop)[metric]
-        values = [flat(trial.result(0)).get(metric) for trial in study.trials if len(trial.rows) == 1]
-        if 2 * sum(isinstance(value, int | float) and value >= limit for value in values) > len(study.trials):
-            warn(
-                "tune.stop_direction",
-                f"most trials stopped at their first report: stop= ends one as soon as {metric} is at least {limit}, "
-                'even though mode is "min". To stop below a value, pass a function',
-            )
-
     def _check_same_experiment(self, db: StudyDB, name: str, metadata: dict[str, Any]) -> None:
-        """Raise ConfigError if the stored experiment has another trainable or other domains. Warn of other changes."""
-        domains, values, objects = self._describe_space()
+        """Raise ConfigError if resuming would mix the results of different experiments.
+
+        `restore` vouches for the code and data, but not for the search space.
+        """
+        domains, values = self._describe_space()
         if metadata["trainable"] != name:
             raise ConfigError(
                 f"the experiment in {db.folder} was run with the trainable {metadata['trainable']}, not {name}. "
                 "Pass the same trainable or choose a different name"
             )
-        earlier_domains = metadata["drawn"]
-        earlier_objects = objects if metadata["objects"] is None else metadata["objects"]
-        verdicts = {key: have_changed(earlier_objects.get(key, []), objects[key]) for key in objects}
-        changed = ", ".join(
-            sorted(
-                key
-                for key in earlier_domains | domains
-                if earlier_domains.get(key) != domains.get(key) or verdicts.get(key)
-            )
-        )
-        if changed:
+        if changed := _differing(metadata["drawn"], domains) or _differing(metadata["values"] or values, values):
             raise ConfigError(
                 f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
                 "space or choose a different name"
             )
-        for key, numbers in describe_settings(self._space).items() if not self._has_stored_space else ():
-            for place, before in metadata["numbers"].get(key, {}).items():
-                if verdicts.get(key) is None and numbers.get(place, before) != before:
-                    raise ConfigError(
-                        f"the experiment in {db.folder} has a search space that differs in {key}: {key}.{place} was "
-                        f"{before}, and is {numbers[place]}. Choose a different name, or finish the earlier search "
-                        f"with Tuner.restore({db.folder!r}, {self._called}).fit()"
-                    )
-        if uncertain := [key for key in objects if verdicts[key] is None and earlier_objects.get(key) != objects[key]]:
-            warn(
-                "tune.changed_space",
-                f"the objects in {', '.join(uncertain)} differ from those of the experiment in {db.folder}. "
-                "Unless they are equivalent, in the same order, the search will skip some; in that case, choose a "
-                "different name",
+        earlier = metadata["digests"] if self._resumes is None else None
+        if earlier and (changed := _differing(earlier, self._digests())):
+            raise ConfigError(
+                f"the unfinished experiment in {db.folder} differs from this one in {changed}, so their results would "
+                "be mixed. Choose a different name to start afresh. If the difference does not matter, call "
+                f"Tuner.restore({db.folder!r}, {self._called}).fit()"
             )
-        earlier_code = metadata["code"].get(sys.implementation.cache_tag)
-        if earlier_code and earlier_code != code_fingerprint(self._trainable.function):
-            warn(
-                "tune.changed_code",
-                f"the code of {name} has changed since the experiment in {db.folder} began. Its existing results are "
-                "kept, so they will be a mix of both versions. To start afresh, choose a different name",
-            )
-        earlier_values = metadata["values"] or {}
-        if changed := ", ".join(sorted(key for key in earlier_values if earlier_values[key] != values.get(key))):
-            warn(
-                "tune.changed_space",
-                f"param_space differs in {changed} from the experiment in {db.folder}. Its existing trials keep the "
-                "earlier values, so the results will be a mix of both. To start afresh, choose a different name",
-            )
+
+    def _digests(self) -> dict[str, str]:
+        """Return a digest of each thing on which the results of trials depend."""
+        spec = self._trainable
+        values = {"its code or the variables that it uses": spec.origin or spec.function}
+        values |= {f"the parameter {name}": ref for name, ref in spec.parameters.items()}
+        return digests_of(values | {f"the value of {key}": value for key, value in flat(self._space).items()})
 
     def _resume_study(self, db: StudyDB, study: Study, metadata: dict[str, Any]) -> None:
         """Load the stored trials into the study, and restore the searcher's state."""
@@ -496,15 +452,13 @@ class Tuner:
 
     def _save_new_experiment(self, db: StudyDB, name: str, prefix: str) -> None:
         """Store what a later program needs to recognize this experiment and to restore it."""
-        domains, values, objects = self._describe_space()
+        domains, values = self._describe_space()
         db.set_metadata(
             prefix=prefix,
             drawn=domains,
-            objects=objects,
-            numbers=describe_settings(self._space),
             values=values,
             trainable=name,
-            code={sys.implementation.cache_tag: code_fingerprint(self._trainable.function)},
+            digests=self._digests() if self._run.name else None,  # only `restore` finds an unnamed one
             seed=getattr(_without_limiter(self._rules.searcher), "seed", None),
         )
         db.save_search_space(self._space)
@@ -540,7 +494,7 @@ class Tuner:
 
         Args:
             path: The experiment's directory or URL (`ResultGrid.experiment_path`), or its name.
-            trainable: The same trainable as in the original run.
+            trainable: The same trainable as in the original run. Its code and data are not compared.
             resume_unfinished: Resume unfinished trials from their latest checkpoints.
             resume_errored: Resume failed trials from their latest checkpoints.
             restart_errored: Restart failed trials from the beginning.
@@ -585,7 +539,6 @@ class Tuner:
             ),
         )
         tuner._folder, tuner._storage = tuner._ran_in = folder, storage
-        tuner._has_stored_space = param_space is None
         return tuner
 
     def get_results(self) -> ResultGrid:
@@ -631,6 +584,11 @@ def _find_experiment(path: str | os.PathLike[str], filesystem: Any) -> tuple[str
     if os.path.basename(path) == path:
         folders.append(RunConfig(name=os.fspath(path)).folder(""))
     return next(((folder, None) for folder in folders if StudyDB.exists_in(folder) or has_backups(folder)), None)
+
+
+def _differing(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+    """Return a list of the keys whose values differ, or ""."""
+    return ", ".join(sorted(key for key in {*earlier, *now} if earlier.get(key) != now.get(key)))
 
 
 def _common_setting(setting: str, given: Any, scheduler: TrialScheduler, searcher: Searcher) -> str | None:

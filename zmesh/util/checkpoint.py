@@ -19,11 +19,12 @@ from zmesh.exceptions import ConfigError
 class Store:
     """A folder of named checkpoints. It can be passed to tasks and actors, and shared by threads and processes.
 
-    Saving is atomic: a checkpoint is either complete or absent, whatever happens while it is being written.
+    Saving is atomic: a checkpoint is either complete or absent, whatever happens while it is being written. It
+    reaches the disk before an older one is removed.
 
     Args:
-        path: A directory or URL that all hosts using the store can reach. It is created on the first save. A host
-            that does not share the directory uses one of its own at that path, with a warning.
+        path: A directory or URL that all hosts using the store can reach. It is created on the first save. On a host
+            that does not share the directory, the methods raise ConfigError.
         keep: Number of most recent checkpoints to keep for each name.
 
     Raises:
@@ -72,7 +73,7 @@ class Store:
         earlier = [old_step for old_step in existing if old_step < step]
         later = [old_step for old_step in existing if old_step > step]
         with internal.repeatable_changes():
-            self._folder.write(self._file(name, step), value)
+            self._folder.write(self._file(name, step), value, is_durable=True)
             for old_step in (*earlier[: max(0, len(earlier) + 1 - self._keep)], *later):
                 self._folder.remove(self._file(name, old_step))
         return step
@@ -101,7 +102,7 @@ class Store:
     def steps(self, name: str) -> list[int]:
         """Return the steps of the existing checkpoints of a name, in ascending order."""
         if self._origin is not None:
-            _warn_unless_shared(self._folder.path, *self._origin)
+            _check_shared(self._folder.path, *self._origin)
         return sorted(int(file) for file in self._folder.names(_folder_of(name)) if file.isdecimal())
 
     def delete(self, name: str) -> None:
@@ -130,12 +131,11 @@ def _origin_of(path: str) -> tuple[str, stamps.Stamp] | None:
 
 
 @functools.lru_cache(maxsize=64)  # the check reads a file system that may be slow
-def _warn_unless_shared(path: str, host: str, stamp: stamps.Stamp) -> None:
+def _check_shared(path: str, host: str, stamp: stamps.Stamp) -> None:
     if socket.gethostname() != host and not stamps.is_shared((internal.locate(stamp[0]), *stamp[1:])):
-        warn(
-            "checkpoint.not_shared",
-            f"{path} on the host {socket.gethostname()} is not the directory of that name on {host}, so each sees "
-            "only its own checkpoints. Give the Store a URL, or a directory that all hosts share, as with ZMESH_SHARE",
+        raise ConfigError(
+            f"the Store {path} on the host {socket.gethostname()} is not the directory of that name on {host}. Give it "
+            "a URL, or a directory that all hosts share, as with ZMESH_SHARE"
         )
 
 

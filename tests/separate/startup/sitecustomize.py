@@ -50,7 +50,7 @@ def worker_nodes(settings):
     with contextlib.ExitStack() as started:
         workers, join, pids = [], [], []
         for host, share in zip(layout["workers"], shares, strict=True):
-            argument = json.dumps(share | {"host": host["address"], "join": join})
+            argument = json.dumps(share | {"host": host["address"], "join": join, "trusted_network": True})
             command = ["setsid", "--fork", *host["python"], "-c", WORKER, argument]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
             workers.append(started.enter_context(subprocess.Popen(command, text=True, **pipes)))

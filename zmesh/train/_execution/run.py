@@ -138,12 +138,13 @@ class RunRecorder:
         """Save the latest report and its checkpoint, and pass every rank's metrics to the callbacks."""
         trial = self.trial
         checkpoint = checkpoint_of(trial.rows[-1])
+        if checkpoint is not None:
+            self._context.run_config.checkpoint_config._check_score(metrics[0])
         self._db.save([trial])  # save first, so that the backups reference the objects before they are released
         if checkpoint is not None:
             self._db.persist_checkpoints(trial, last=True)
             self._name_checkpoint(names)
             self._db.upload()
-            self._context.run_config.checkpoint_config.warn_without_score(metrics[0])
         for callback in self._callbacks:
             callback.after_report(run_context=self._context, metrics=metrics, checkpoint=checkpoint)
 

@@ -113,7 +113,7 @@ class TuneController:
         study: The state of the experiment.
         stop: {metric: value at which a trial stops}.
         budget_s: Time limit for the whole experiment, in seconds from the start of the first trial.
-        reuse: Whether an actor runs several trials in sequence. If None, it does unless trials use GPUs.
+        reuse: Whether an actor runs several trials in sequence.
         log_files: Each trial's stdout and stderr file names, or ().
         db: The experiment's database. Trial directories are created next to it.
     """
@@ -125,7 +125,7 @@ class TuneController:
         *,
         stop: dict[str, float],
         budget_s: float,
-        reuse: bool | None,
+        reuse: bool,
         log_files: tuple[str, ...],
         db: StudyDB,
         callbacks: list[Callback],
@@ -137,7 +137,7 @@ class TuneController:
         # {resource: amount} per trial; empty if it depends on the config
         self._needs = trainable.needs or resources.amounts(trainable.resources)
         self._resources_vary = callable(trainable.resources)
-        self._reuse = not self._resources_vary and (not self._needs.get("GPU") if reuse is None else reuse)
+        self._reuse = reuse and not self._resources_vary
         self._can_batch = study.can_batch and self._reuse  # may be switched off during the run
         self._actor_class, self._extra_resources = remote(_slot_class_for(trainable)), trainable.resources
         if isinstance(self._extra_resources, dict):  # apply them once, because each copy of the class is pickled again
@@ -148,7 +148,6 @@ class TuneController:
         if internal.may_use_other_hosts():
             with suppress(OSError):  # the database reports a directory that cannot be written
                 marker = stamps.marker(os.path.join(db.folder, f".work-{os.urandom(8).hex()}"))
-        isolate = self._reuse and not reuse  # by default, a reused process must look like a new one to each trial
         keep_cwd = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR") == "0"
         checkpoint_config = study.rules.checkpoints
         self._slot_arguments = (
@@ -159,7 +158,6 @@ class TuneController:
             log_files,
             checkpoint_config,
             keep_cwd,
-            isolate,
             marker,
         )
         self._calls: dict[ObjectRef[Any], SlotState] = {}  # {pending call: slot}

@@ -198,12 +198,13 @@ class TrialSession:
                 "tune.unused_checkpoint",
                 "this trial has a checkpoint to resume from, but reported without calling tune.get_checkpoint()",
             )
+        if checkpoint is not None:
+            self.checkpoint_config._check_score(metrics)
         self.iteration += 1
         now = time.time()
         metrics = {key: value if type(value) in PLAIN else plain(value) for key, value in metrics.items()}
         if checkpoint is not None:
             self.checkpoint = self._snapshot(checkpoint)
-            self.checkpoint_config.warn_without_score(metrics)
         saved = None if checkpoint is None else self.checkpoint
         self.last = self.iteration, now, now - self.started_at, metrics, saved
         self.rows.append(self.last)

@@ -1,4 +1,4 @@
-"""Slots: actors that run trials one after another, so that a trial costs an actor call instead of a new process."""
+"""Slots: the actors that run trials. Each runs one, or with `reuse_actors=True` several in turn."""
 
 import gc
 import os
@@ -11,14 +11,10 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from math import inf
 from queue import Empty, SimpleQueue
-from traceback import walk_stack
-from types import FrameType
 from typing import Any
 
 from zmesh._api import functions as api
-from zmesh._api import internal
 from zmesh._base.stamps import Stamp
-from zmesh._base.user_modules import is_user_frame, package_of
 from zmesh._runs.checkpoints import LENT_DIR
 from zmesh._runs.interrupt import has_deferred_interrupt, interrupt, is_clean_exit
 from zmesh._runs.settings import CheckpointConfig
@@ -65,8 +61,6 @@ class Slot:
         log_files: The file names for `LogFiles`, or ().
         checkpoint_config: Which checkpoints the experiment retains. None retains all.
         keep_cwd: Run trials in the driver's working directory instead of their own directories.
-        isolate: Give each trial a fresh copy of the function and its captured variables, reseed the random generators,
-            and retire the actor if a trial leaves a thread running.
         marker: See `HostFolder`.
         replicas: The number of hosts that hold a copy of each checkpoint.
 
@@ -89,7 +83,6 @@ class Slot:
         log_files: tuple[str, ...] = (),
         checkpoint_config: CheckpointConfig | None = None,
         keep_cwd: bool = False,
-        isolate: bool = False,
         marker: Stamp | None = None,
         replicas: int = 1,
     ) -> None:
@@ -98,8 +91,6 @@ class Slot:
         self._host = socket.gethostname()
         self._has_own_process = driver != (self._host, os.getpid())
         self._changes_directory = self._has_own_process and not keep_cwd
-        # With `isolate`, each trial unpickles its own copy of the function from this ref.
-        self._function_ref = api.put(self.function) if isolate and self._has_own_process else None
         self._folder = HostFolder(folder, marker)
         self._scratch = os.path.join(self._folder.path, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
@@ -111,7 +102,6 @@ class Slot:
             sys.path[:] = [os.path.abspath(path) for path in sys.path]
             with suppress(FileNotFoundError):  # the directory was deleted
                 os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
-        self._initial_threads = set(threading.enumerate())  # threads that trials did not start
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
@@ -224,7 +214,6 @@ class Slot:
 
     def _run_batch(self, trials: list[tuple[Any, ...]]) -> None:
         get_runtime_context().work_in_this_thread()
-        state = IDLE
         with suppress(TrialStopped):  # `interrupt` may take effect just after a trial has finished
             for request in map(TrialRequest._make, trials):
                 if time.time() >= self._deadline:
@@ -265,38 +254,14 @@ class Slot:
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, outcome))
                 self._collect_at = min(self._collect_at, time.monotonic() + HEARTBEAT_S)
-                if self._function_ref is None:
-                    continue
-                if self._has_leftover_thread() or _has_process_group():
-                    state = RETIRED
-                    break
-                _reset_process_state()
         with suppress(TrialStopped):  # or as this call returns
-            self._signals.put(state)
-
-    def _has_leftover_thread(self) -> bool:
-        """Return whether a thread started by a trial is still alive and might report."""
-        leftovers = [
-            thread
-            for thread in threading.enumerate()
-            if thread not in self._initial_threads and thread.name != TRIAL_THREAD_NAME
-        ]
-        frames = sys._current_frames() if leftovers else {}
-        return any(_may_report(frames[thread.ident]) for thread in leftovers if thread.ident in frames)
+            self._signals.put(IDLE)
 
     def _call_function(self, trial: TrialSession) -> None:
         """Run the function. A trial's changes to its parameters, such as model weights, are private to it."""
-
-        def read() -> tuple[Callable[..., Any], dict[str, Any]]:
-            function = self.function if self._function_ref is None else api.get(self._function_ref)
-            return function, {name: api.get(ref) for name, ref in self._parameters.items()}
-
         if trial.iteration and trial.iteration >= self._stop.get("training_iteration", inf):
             return  # the checkpoint is already at the iteration limit, as when PBT has copied a trial's final state
-        if self._function_ref is None:
-            run_function(trial, *read())
-        else:
-            run_function(trial, *internal.load_private_copy(read))
+        run_function(trial, self.function, {name: api.get(ref) for name, ref in self._parameters.items()})
 
     def error(self, trial_id: str) -> None:
         """Raise a trial's exception so that the controller receives it with its traceback."""
@@ -311,28 +276,6 @@ def _is_stop(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_stop, error.exceptions))
     return isinstance(error, TrialStopped) or isinstance(error.__cause__, TrialStopped)
-
-
-def _has_process_group() -> bool:
-    """Return whether this process has joined a torch process group, which it can do only once."""
-    distributed = sys.modules.get("torch.distributed")
-    return distributed is not None and distributed.is_available() and distributed.is_initialized()
-
-
-def _reset_process_state() -> None:
-    """Reset the random generators and the multiprocessing start method, as in a new process."""
-    if "multiprocessing" in sys.modules:
-        sys.modules["multiprocessing"].set_start_method(None, force=True)
-    internal.reseed_generators()
-
-
-def _may_report(frame: FrameType) -> bool:
-    """Return whether a thread is running user code or, like a timer, has yet to call its function.
-
-    Idle threads left by libraries such as tqdm and thread pools do not justify replacing the process.
-    """
-    stack = [caller for caller, _ in walk_stack(frame)]
-    return all(package_of(caller) == "threading" for caller in stack) or any(map(is_user_frame, stack))
 
 
 def last_started_trial(folder: str, where: dict[str, Any]) -> str:

@@ -34,6 +34,7 @@ from zmesh._runs.checkpoints import (
     rename,
     rename_remote,
 )
+from zmesh._runs.durability import sync, sync_tree
 from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
 from zmesh.tune._execution.session import identity_of, iteration_of
@@ -193,16 +194,10 @@ class StudyDB:
                 connection.execute(f"pragma {name}").fetchone()[0] for name in ("application_id", "user_version")
             )
             copies = [] if self._backups is None else self._backups.read()
-            if self._backups is not None and copies and not (has_history or is_new):
-                if any(was_written_here(content) for content, _ in copies):
-                    self._backups.discard()
-                    copies = []
-                else:
-                    warn(
-                        "tune.resumed_from_backup",
-                        f"{self.folder} does not exist on this host, so the run continues from a backup on another. "
-                        "To start afresh, choose a different name",
-                    )
+            was_deleted = not (has_history or is_new) and any(was_written_here(content) for content, _ in copies)
+            if self._backups is not None and was_deleted:
+                self._backups.discard()
+                copies = []
             if remote_copy:
                 copies.append((remote_copy, {}))
             for content, checkpoints in [] if is_new else copies:
@@ -563,9 +558,19 @@ class StudyDB:
             raise failure
         if is_recorded and failure is None:
             wanted = {folder_name(iteration) for iteration, _ in retained}
-            for name in os.listdir(folder):
-                if name not in wanted and is_checkpoint_folder(name):
-                    self._remove(os.path.join(folder, name))
+            dropped = [name for name in os.listdir(folder) if name not in wanted and is_checkpoint_folder(name)]
+            if dropped:
+                self._sync(folder, wanted)
+            for name in dropped:
+                self._remove(os.path.join(folder, name))
+
+    def _sync(self, folder: str, names: set[str]) -> None:
+        """Wait until these checkpoints of a trial's folder, and their records, would survive a power failure."""
+        for name in names:
+            sync_tree(os.path.join(folder, name))
+        sync(folder)
+        with contextlib.suppress(FileNotFoundError):  # without a write-ahead log, SQLite syncs each transaction
+            sync(os.path.join(self.folder, f"{FILE}-wal"))
 
     def _remove(self, path: str) -> None:
         """Remove a checkpoint directory, moving it aside if another trial may still resume from it."""
