@@ -79,8 +79,6 @@ ONE_HOST = {
         "tests/cli/test_map.py::test_a_command_runs_once_on_each_host",
         "tests/compat/test_basics.py::test_a_program_looks_around",
         "tests/compat/test_placement_groups.py::test_other_strategies",
-        "tests/data/test_idle_workers.py::test_a_helper_on_the_same_host",
-        "tests/data/test_idle_workers.py::test_an_error_in_a_helper_names",  # the task repeats another host's failure
         "tests/data/test_lean.py::test_a_numeric_run_imports_only",  # one worker must run all tasks
         "tests/mesh/integrations/test_joblib.py::test_joblib_uses_all_cluster_cpus",  # one job would run in the program
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
