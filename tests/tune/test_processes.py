@@ -344,6 +344,7 @@ def test_a_thread_that_outlives_its_trial_does_not_report_for_the_next(kind: str
     assert first.metrics["pid"] != second.metrics["pid"]
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_trials_stopped_by_fail_fast_resume_after_restore(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         if config["x"] == 1:
