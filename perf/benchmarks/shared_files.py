@@ -1,6 +1,6 @@
 """Shared directories beside sshfs and the ideal: `python -m perf.benchmarks.shared_files`. Needs root, sshd and sshfs.
 
-A laptop and two hosts with four workers each share no disk. Each link carries 10 MB/s, and a relay on the laptop adds
+A laptop and two hosts with four workers each share no disk. Each link carries 10 MB/s, and a delay line adds
 the round trip time. With sshfs, the same programs run on the same nodes, in a mount without caches.
 """
 
@@ -12,9 +12,9 @@ import sys
 import time
 from pathlib import Path
 
+from perf.support import delay_line
 from perf.support.table import OURS, Round, print_table
 from tests.hosts.share.machines import FULL, Machines
-from tests.relay import Relay
 from tests.until import until
 
 RATE = 10e6
@@ -55,17 +55,12 @@ class Setting:
     def __init__(self, stack: contextlib.ExitStack, round_trip_ms: int, rate: float | None) -> None:
         self.lab = lab = stack.enter_context(Machines(FULL, FULL, rate=rate and rate * 1514 / 1448, start=False))
         self.project, self.count = lab.project(PROGRAM), 0
-        self.node, self._ssh_port = f"{lab.address(1)}:27700", 22
+        self.node = f"{lab.address(1)}:27700"
         for host in 1, 2:
             lab.up(host, cpus=4)
         lab.as_root(0, "mkdir /mnt/zmesh /mnt/sshfs; chown me /mnt/*")
         if round_trip_ms:
-            with lab.inside(0):
-                mesh = stack.enter_context(Relay(lab.address(1), 27700))
-                ssh = stack.enter_context(Relay(lab.address(0), 22, lab.address(0)))
-            for relay in mesh, ssh:
-                relay.delay(round_trip_ms / 2000)
-            self.node, self._ssh_port = f"127.0.0.1:{mesh.port}", ssh.port
+            stack.enter_context(delay_line.before(lab, 0, round_trip_ms / 2000))
 
     def mount_sshfs(self) -> None:
         """Mount /mnt/sshfs of the laptop on the hosts."""
@@ -81,7 +76,7 @@ class Setting:
             0, ["/usr/sbin/sshd", "-D", "-f", "/dev/null", "-h", key, *(f"-o{line}" for line in settings)], cwd="/"
         )
         until(lab.path(0, "/tmp/pid").exists)
-        options = f"{UNCACHED},allow_other,IdentityFile={key},StrictHostKeyChecking=no,port={self._ssh_port}"
+        options = f"{UNCACHED},allow_other,IdentityFile={key},StrictHostKeyChecking=no"
         for host in 1, 2:
             lab.as_root(
                 host, f"mkdir /mnt/sshfs; sshfs -o {options} me@{lab.address(0)}:/mnt/sshfs /mnt/sshfs >/dev/null 2>&1"

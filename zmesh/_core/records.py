@@ -451,6 +451,7 @@ class Actor:
         "how",
         "is_deferring",
         "is_leaking",
+        "is_pooled",
         "kept",
         "last",
         "missed",
@@ -475,6 +476,7 @@ class Actor:
         self.oid = oid
         self.name = name  # the class name
         self.is_leaking = False  # whether its node has sent Leaking
+        self.is_pooled = False  # whether it is a worker of a pool
         self.called = self.namespace = ""  # the name given by the user, and its namespace; known only to the owner
         self.ordered = ordered  # whether the actor runs one call at a time, in each caller's submission order
         self.creation = creation  # set only in the owner

@@ -207,6 +207,7 @@ class Memo:
         shared.finish_task(started_s, is_over=False)  # a result that this rejects must not be cached
         try:
             self._folder.write(file, value)
+            shared.before_submission()  # which raises the error of a write that has not been waited for
         except OSError as error:
             shared.dismiss_errors()
             warn(

@@ -105,6 +105,10 @@ class Exclusions:
         rules, _ = self._rules_in(os.path.dirname(directory))
         return next((rule.includes for rule in reversed(rules) if rule.pattern.fullmatch(_composed(directory))), False)
 
+    def patterns_in(self, directory: str) -> list[str]:
+        """Return regular expressions, one of which matches each path in a directory that the ignore files exclude."""
+        return [rule.pattern.pattern for rule in self._rules_in(directory)[0] if not rule.includes]
+
     def _rules_in(self, directory: str) -> tuple[list[_Rule], tuple[str, ...]]:
         if directory not in self._known:
             rules, names = self._rules_in(os.path.dirname(directory)) if directory else (self._defaults, self._files)

@@ -184,6 +184,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 raise standard.BrokenProcessPool(self._broken)
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
+            if (session := get_current()) is not None:
+                session.core.actors.outgoing.submitted += 1
             self._add_thread()
             self._calls.append(call)
             if not self._is_watched:

@@ -57,6 +57,8 @@ class Inherited(NamedTuple):
 class Worker:
     """An Executor's worker actor. It caches the last callable, which is resent only if it changes."""
 
+    __zmesh_runs_tasks__ = True  # for the rule of shared files, its calls count as tasks
+
     def __init__(self, inherited: Inherited, initial: "list[ObjectRef[Any]]") -> None:
         # The authkey is needed to connect to the program's managers.
         process.current_process().authkey = inherited.authkey

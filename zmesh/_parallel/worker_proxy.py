@@ -90,6 +90,8 @@ class WorkerProxy:
         if self._actor is None:
             self._actor = self._start(self.node if self.is_pinned else "")
             self._record = getattr(self._actor._entry, "actor", None)
+            if self._record is not None:
+                self._record.is_pooled = True
             self._call, self._call_with = self._actor.call.remote, self._actor.call_with.remote
         if self._killed:
             kill(self._actor)

@@ -2,10 +2,11 @@
 
 import contextlib
 import fcntl
+import functools
 import os
 import struct
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from zmesh import _system
 
@@ -13,6 +14,7 @@ SEARCH: int = getattr(os, "O_PATH", os.O_RDONLY)  # opens a directory in order t
 
 # On Linux, these give a file a new ctime at every change, and no program can set it.
 _EXACT_TIMES = ("ext4", "xfs", "f2fs")
+_START_WRITING = 3  # all dirty pages, without waiting for them. Source: sync_file_range(2)
 
 _has_exact_times: dict[int, bool] = {}  # by device
 
@@ -80,11 +82,16 @@ def track_changes(fd: int, path: bytes) -> bool:
         return False
     with contextlib.suppress(OSError):  # this waits for a write in progress, which has set the times already
         os.lseek(fd, 0, os.SEEK_DATA)
-    try:
-        os.fsync(fd)
-    except OSError:
-        return False
-    return True
+    return bool(_sync_file_range()(fd, 0, 0, _START_WRITING) == 0)
+
+
+@functools.cache
+def _sync_file_range() -> Any:
+    import ctypes
+
+    function = ctypes.CDLL(None).sync_file_range
+    function.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
+    return function
 
 
 def write_through(fd: int) -> None:

@@ -1,4 +1,4 @@
-"""Generated programs that meet a full disk, two disks, renamed directories, mappings and exits.
+"""Generated programs that meet a full disk, two disks, renamed directories, mappings, exits and warm caches.
 
 Usage: `python hazards.py HAZARD SEEDS DISKS`, where the directories 0 and 1 in DISKS are small file systems.
 """
@@ -6,11 +6,13 @@ Usage: `python hazards.py HAZARD SEEDS DISKS`, where the directories 0 and 1 in 
 import atexit
 import contextlib
 import ctypes
+import fcntl
 import itertools
 import mmap
 import os
 import random
 import shutil
+import socket
 import sys
 import threading
 import time
@@ -201,6 +203,110 @@ def mappings(rng, disks):
         found = Path("array").read_bytes().count(value)
         Path("seen").touch(), zmesh.get(task)
         assert found == size, ways
+
+
+# Caches. A reader that has just seen everything sees a change as soon as the rule of the guide says so.
+
+
+def snapshot():
+    found = {}
+    for path in [*Path("top").rglob("*"), *(Path("top", folder, name) for folder in "de" for name in NAMES)]:
+        with contextlib.suppress(FileNotFoundError):
+            found[str(path)] = path.stat().st_mode, path.is_file() and (path.stat().st_size, path.read_bytes())
+    return found
+
+
+def change(seed, syncs=False):
+    rng = random.Random(seed)
+    path, other = (Path("top", rng.choice("de"), name) for name in rng.sample(NAMES, 2))
+    how = rng.choice(["wb", "wb", "ab", "r+b", "replace", "remove", "chmod", "swap"][: 4 if syncs else None])
+    if how == "swap":
+        os.rename("top/d", "top/f"), os.rename("top/e", "top/d"), os.rename("top/f", "top/e")
+    elif how in ("remove", "chmod") and path.exists():
+        path.unlink() if how == "remove" else path.chmod(path.stat().st_mode ^ 0o040)
+    else:
+        with open(path, how if "b" in how and path.exists() else "wb", 0) as file:
+            file.write(rng.randbytes(rng.choice([10, 10, 10, 70_000])))
+            if syncs:
+                os.fsync(file.fileno())
+        if how == "replace":
+            path.replace(other)
+
+
+@contextlib.contextmanager
+def locked():
+    with open("lock", "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+        fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def meet(address):
+    """Connect to the program in a way of which zmesh knows nothing, and wait until it hangs up."""
+    with socket.create_connection(address) as link:
+        link.recv(1)
+
+
+def read_twice(address, way):
+    snapshot(), meet(address)
+    time.sleep(1.0 * (way == "time"))
+    with locked() if way == "lock" else contextlib.nullcontext():
+        return snapshot()
+
+
+def write_between(address, way, seed):
+    meet(address)
+    with locked() if way == "lock" else contextlib.nullcontext():
+        change(seed, syncs=way == "fsync")
+    meet(address)
+
+
+class Rank:
+    def run(self, function, *args):
+        return function(*args)
+
+
+def caches(rng, disks):
+    shutil.rmtree("top", ignore_errors=True), os.makedirs("top/d"), os.mkdir("top/e"), Path("lock").touch()
+    listener = socket.create_server(("", 0))
+    address = os.environ["ADDRESS"], listener.getsockname()[1]
+    tasks = [call.options(resources={host: 1}) for host in ("h1", "h2")]
+    ranks = [zmesh.remote(Rank).options(resources={host: 1}).remote().run for host in ("h1", "h2")]
+    pool = zmesh.Executor(2)
+
+    def by_messages(way, seed, writer, reader):
+        zmesh.get(reader.remote(snapshot)), pool.submit(snapshot).result()
+        if way == "pool":
+            return change(seed) or pool.submit(snapshot).result()
+        if way == "program":
+            return change(seed) or zmesh.get(reader.remote(snapshot))
+        if way == "dependency":
+            return zmesh.get(reader.remote(lambda _: snapshot(), writer.remote(change, seed)))
+        if way == "child":
+            return zmesh.get(writer.remote(lambda: change(seed) or zmesh.get(reader.remote(snapshot))))
+        return zmesh.get(reader.remote(lambda: (snapshot(), zmesh.get(writer.remote(change, seed)), snapshot())[2]))
+
+    def by_barrier(way, seed, writer, reader):
+        writing = None if way == "time" else writer.remote(write_between, address, way, seed)
+        start = writing and listener.accept()[0]
+        reading, (barrier, _) = reader.remote(read_twice, address, way), listener.accept()
+        end = change(seed) if writing is None else start.close() or listener.accept()[0]
+        barrier.close()
+        found = zmesh.get(reading)
+        if writing is not None:
+            end.close(), zmesh.get(writing)
+        return found
+
+    ways = ["pool", "program", "dependency", "child", "result", "actor", "actor", "fsync", "lock"] * 4 + ["time"]
+    for way in rng.sample(ways, len(ways)):
+        index = rng.randrange(2)
+        writer = (ranks if way == "actor" else tasks)[index]
+        reader = rng.choice([tasks, ranks])[rng.choice([index, 1 - index, 1 - index])]
+        reader = ranks[1 - index] if reader is writer and way == "actor" else reader
+        run = by_barrier if way in ("actor", "fsync", "lock", "time") else by_messages
+        found, expected = run(way, rng.random(), writer, reader), snapshot()
+        assert found == expected, (way, [path for path in found | expected if found.get(path) != expected.get(path)])
+    pool.shutdown()
 
 
 # Exits.

@@ -36,6 +36,7 @@ def generate(rng):
             ("replace", directory, rng.choice(DIRECTORIES)),
             ("truncate", file, rng.choice(SIZES)),
             ("chmod", file, rng.choice([0o644, 0o644, 0o755, 0o400, 0o600])),
+            ("save", file, other, rng.choice(SIZES)),
             ("walk", "."),
             ("release", "."),
         ]
@@ -46,15 +47,18 @@ class Machine:
     def __init__(self):
         self.held = None
 
+    def apply_all(self, top, operations):
+        return [self.apply(top, *operation) for operation in operations]
+
     def apply(self, top, name, path, *arguments):
         path = os.path.join(top, path)
-        if name in ("replace", "link", "symlink"):
-            arguments = [os.path.join(top, *arguments)]
+        if name in ("replace", "link", "symlink", "save"):
+            arguments = [os.path.join(top, arguments[0]), *arguments[1:]]
         try:
             return getattr(self if hasattr(self, name) else os, name)(path, *arguments)
         except OSError as error:
             # If both paths are wrong, which error comes first depends on the names that the kernel knows.
-            return "failed" if name in ("replace", "link") else errno.errorcode[error.errno]
+            return "failed" if name in ("replace", "link", "save") else errno.errorcode[error.errno]
 
     def use(self, path, mode, steps):
         seen = []
@@ -73,6 +77,11 @@ class Machine:
                 elif step == "s":
                     seen.append(os.fstat(file.fileno()).st_size)
         return seen
+
+    def save(self, path, target, size):
+        with open(temporary := f"{path}.part", "wb") as file:
+            file.write(bytes(size))
+        os.chmod(temporary, 0o640), os.replace(temporary, target)
 
     def read(self, path):
         with open(path, "rb") as file:
@@ -120,23 +129,30 @@ class Machine:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+class PoolWorker(Machine):
+    __zmesh_runs_tasks__ = True  # so it waits for its changes only at the end of a call
+
+
 def compare(seed, machines, local):
     rng, oracles, history = random.Random(seed), [Machine() for _ in machines], []
     os.mkdir(shared := os.path.abspath(str(seed)))
-    plan = [(rng.randrange(3), generate(rng)) for _ in range(300)]
-    for index, operation in [*plan, *((index, (name, ".")) for name in ("release", "walk") for index in range(3))]:
-        history.append((index, operation))
-        apply = machines[index].apply
-        outcome = zmesh.get(apply.remote(shared, *operation)) if index else apply(shared, *operation)
-        expected = oracles[index].apply(local, *operation)
-        assert outcome == expected, "\n".join(map(str, [f"seed {seed}", *history[-12:], outcome, expected]))
-        if rng.random() < 0.1:
-            time.sleep(0.03)  # files become old enough to be cached
+    plan = [(rng.randrange(len(machines)), [generate(rng) for _ in range(rng.choice([1, 1, 8]))]) for _ in range(120)]
+    plan += [(index, [(name, ".")]) for name in ("release", "walk") for index in range(len(machines))]
+    for index, operations in plan:
+        apply = machines[index].apply_all
+        outcomes = zmesh.get(apply.remote(shared, operations)) if index else apply(shared, operations)
+        for operation, outcome in zip(operations, outcomes, strict=True):
+            history.append((index, operation))
+            expected = oracles[index].apply(local, *operation)
+            assert outcome == expected, "\n".join(map(str, [f"seed {seed}", *history[-12:], outcome, expected]))
+        if rng.random() < 0.2:
+            time.sleep(0.03)  # files become old enough for their times to be trusted
     shutil.rmtree(shared)
 
 
 if __name__ == "__main__":
-    actors = [zmesh.remote(Machine).options(resources={f"h{host}": 1}).remote() for host in (1, 2)]
+    kinds = [(Machine, "h1"), (PoolWorker, "h1"), (PoolWorker, "h2")]
+    actors = [zmesh.remote(kind).options(resources={host: 1}).remote() for kind, host in kinds]
     for seed in range(*map(int, sys.argv[1:])):
         with tempfile.TemporaryDirectory() as directory:
             compare(seed, [Machine(), *actors], directory)

@@ -222,9 +222,11 @@ def test_a_file_that_cannot_be_created_after_others_could_is_an_error(lab):
                 fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
             except PermissionError:
                 return "refused"
-            inode = os.fstat(fd).st_ino & INODE_MASK
-            os.close(fd)
-            return inode
+            assert os.path.samestat(os.fstat(fd), os.stat(path))
+            os.fsync(fd), os.close(fd)
+            while (inode := os.stat(path).st_ino) >> 63:  # the kernel releases a file in the background
+                time.sleep(0.01)
+            return inode & INODE_MASK
         for path in "out/a", "out/b", "/mnt/few/a", "/mnt/few/b", "/mnt/few/c":
             assert on(1, create, path) == os.stat(path).st_ino
         assert on(1, create, "out/hidden") == "refused"

@@ -15,7 +15,7 @@ from tests.until import HANGS_S
 
 pytestmark = pytest.mark.slow
 SEEDS = int(os.environ.get("ZMESH_SEEDS", "3"))
-HAZARDS = ["mappings", "full_disk", "two_disks", "renamed_directories", "exits"]  # see hazards.py
+HAZARDS = ["mappings", "full_disk", "two_disks", "renamed_directories", "exits", "caches"]  # see hazards.py
 SLOW_RATE = 400e3  # bytes per second
 
 
@@ -33,7 +33,7 @@ def test_hazards_have_their_local_outcomes(lab, hazard):
     run_hazard(lab, hazard)
 
 
-@pytest.mark.parametrize("hazard", ["full_disk", "mappings", "exits"])
+@pytest.mark.parametrize("hazard", ["full_disk", "mappings", "exits", "caches"])
 def test_they_have_them_on_a_slow_link(hazard):
     with Machines(FULL, FULL, rate=SLOW_RATE) as lab:
         run_hazard(lab, hazard)
@@ -44,7 +44,7 @@ def run_hazard(lab, hazard):
     script = f"for n in 0 1; do mkdir -p {disks}/$n; mount -t tmpfs -o size=256k none {disks}/$n; done"
     lab.as_root(0, f"umask 022; {script}")
     script = f"cp {Path(__file__).with_name('hazards.py')} main.py; python main.py {hazard} {SEEDS} {disks}"
-    finish(lab.start(0, script, lab.project(), ZMESH_SHARE=f".:{disks}"), 2 * HANGS_S * SEEDS)
+    finish(lab.start(0, script, lab.project(), ZMESH_SHARE=f".:{disks}", ADDRESS=lab.address(0)), 2 * HANGS_S * SEEDS)
 
 
 def test_they_have_them_despite_resets_stalls_and_damaged_caches(lab):

@@ -42,11 +42,41 @@ def test_nothing_is_changed_after_a_failed_write(lab):
         journal, data = os.open("empty", os.O_WRONLY), os.open("only", os.O_WRONLY)
         os.write(journal, b"copy"), os.write(data, b"y")
     error_on(1, overwrite_at_once)
-    error_on(1, os.system, "tr x y <only >new 2>/dev/null && mv new only")
+    error_on(1, os.system, "tr x y <only >new 2>/dev/null && mv new only 2>/dev/null")
     assert read("only") == original
     on(1, os.remove, "ballast")
     """
     on_full_disk(lab, "changes", program)
+
+
+def test_a_failed_write_stops_a_submission(lab):
+    program = """
+    def move():
+        write("empty", "copy"), on(2, os.remove, "only")
+    assert "No space left" in error_on(1, move) and read("only") == original
+    """
+    on_full_disk(lab, "children", program)
+
+
+def test_of_many_quick_tasks_exactly_those_fail_whose_writes_do(lab):
+    program = """
+    project = os.path.dirname(__file__)
+    def save(n):
+        write("empty" if n % 7 == 0 else f"{project}/{n}", "text")
+        return {"n": n}
+    def outcome(get):
+        try:
+            return get()["n"]
+        except OSError as error:
+            return error.errno == errno.ENOSPC and "full"
+    task, expected = zmesh.remote(save), [n if n % 7 else "full" for n in range(300)]
+    refs = [task.remote(n) for n in range(300)]
+    assert [outcome(lambda: zmesh.get(ref)) for ref in refs] == expected
+    with zmesh.Executor(2) as pool:
+        assert [outcome(future.result) for future in [pool.submit(save, n) for n in range(300)]] == expected
+    assert all(read(f"{project}/{n}") == "text" for n in range(300) if n % 7)
+    """
+    on_full_disk(lab, "many", program)
 
 
 def test_a_task_can_remove_the_file_that_it_has_failed_to_write(lab):

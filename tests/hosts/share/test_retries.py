@@ -38,6 +38,17 @@ PROGRAMS = {
             error = error_on(0, run, lambda: (change(), die_once(f"died{number}")))
             assert "It is not run again" in error and read("count") == "1"
     """,
+    "swapping a directory": """
+        def read_first():
+            os.mkdir("new"), write("new/count", str(int(read("state/count")) + 1))
+            os.rename("state", "old"), os.rename("new", "state")
+        def move_first():
+            os.rename("state", "old"), os.mkdir("state"), write("state/count", str(int(read("old/count")) + 1))
+        for change in read_first, move_first:
+            os.makedirs("state", exist_ok=True), write("state/count", "0"), shutil.rmtree("old", ignore_errors=True)
+            error = error_on(0, run, lambda: (change(), die_once(change.__name__)))
+            assert "It is not run again" in error and read("state/count") == "1"
+    """,
     "a generator that reads before it yields": """
         def steps():
             value = int(read("count"))

@@ -7,21 +7,22 @@ from pathlib import Path
 
 from zmesh._runtime.share.export import patches
 from zmesh._runtime.share.locks import Lock, LockTable
-from zmesh._runtime.share.mount import cache, fuse
-from zmesh._runtime.share.mount.callers import Callers
+from zmesh._runtime.share.mount import cache
 from zmesh._runtime.share.protocol import EXCLUSIVE_LOCK, UNLOCK
 
 
 def test_decisions_use_no_clock_thread_socket_or_file():
     package = Path(cache.__file__).parents[1]
     paths = [path for path in package.glob("mount/*.py") if path.stem not in ("device", "cache")]
-    paths += [package / f"{name}.py" for name in ("locks", "export/patches", "export/sender", "window")]
+    paths += [
+        package / f"{name}.py" for name in ("locks", "export/patches", "export/leases", "export/sender", "window")
+    ]
     pure = {"collections", "contextlib", "errno", "functools", "itertools", "math", "msgpack", "os", "re", "stat"}
     for path in paths:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import | ast.ImportFrom):
                 for name in [node.module] if isinstance(node, ast.ImportFrom) else [part.name for part in node.names]:
-                    assert name.partition(".")[0] in {*pure, "struct", "typing", "zmesh"}, path
+                    assert name.partition(".")[0] in {*pure, "struct", "typing", "zlib", "zmesh"}, path
                     assert not name.startswith("zmesh._system"), path
             elif isinstance(node, ast.Attribute) and getattr(node.value, "id", None) == "os":
                 assert node.attr.isupper(), path
@@ -79,15 +80,3 @@ def test_the_cache_may_be_deleted_while_it_is_in_use(tmp_path, monkeypatch):
     shutil.rmtree(tmp_path / "cache")
     blocks.put(bytes(16), b"block")
     assert blocks.get(bytes(16)) == b"block"
-
-
-def test_a_caller_is_awaited_only_after_requests_that_are_not_followed_by_computing():
-    callers, now = Callers(), 0.0
-    for process in range(1, 200):  # each reads a file, writes one, and exits
-        verdicts = []
-        for opcode, delay_s in (fuse.LOOKUP, 0.05), (fuse.GETATTR, 0.0002), (fuse.FLUSH, 0.02):
-            callers.wait(process, now)
-            verdicts.append(callers.release(process, opcode, now))
-            now += delay_s
-        assert process < 5 or verdicts == [False, True, False]
-        assert len(callers._released) == 1

@@ -82,6 +82,8 @@ def test_no_sequence_of_requests_reaches_anything_else(export, seed):
     choices = {int: numbers, bytes: paths, bool: [True, False], str: ["now", "x"], type(None): [None]}
     inodes = [0, *(os.stat(export.top / name).st_ino for name in ("shared", "shared/d", "outside"))]
     choices[list] = [[], [1, 2, 3], *map(list, itertools.product(paths, [True, False], inodes))]
+    names = [[b"file", b".env", b"twin", b"link"], [b"private", b"key", b"../outside/file", b"config/key"]]
+    choices[list] += [*names * 20, *([[path, 0]] for path in paths)]
     for _ in range(1500):
         name = rng.choice([*protocol.TO_EXPORT, *["open", "rename"] * 4])
         request = [name, *(rng.choice(choices[rng.choice(types)]) for types in protocol.TO_EXPORT[name])]

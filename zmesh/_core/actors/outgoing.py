@@ -31,11 +31,14 @@ class OutgoingCalls:
         self._losses: dict[PeerID, int] = {}
         self.in_round: list[Actor] = []  # the actors called in this iteration of the event loop
         self._round_timer = 0
+        self.submitted = 0  # see Call; a pool counts its calls when the program makes them, not when it sends them
 
     def push(self, call: MethodCall, now: float, *, front: bool) -> None:
         """Queue a call whose arguments are ready, or that must be resent."""
         actor = call.actor
         call.state = QUEUED
+        if not actor.is_pooled or call.inputs is not None:
+            self.submitted += 1
         if front:
             if not actor.queue or actor.queue[0] is not call:
                 actor.queue.appendleft(call)
@@ -103,7 +106,8 @@ class OutgoingCalls:
                     break
             if not batch.tasks:
                 return
-            self._effects.append(Send(actor.peer, Call(batch.specs, batch.tasks, self._losses.get(actor.peer, 0))))
+            losses = self._losses.get(actor.peer, 0)
+            self._effects.append(Send(actor.peer, Call(batch.specs, batch.tasks, losses, self.submitted)))
 
     def forget(self, call: MethodCall) -> None:
         """Stop tracking a call that was resolved locally. If it is still queued, `send` skips it."""

@@ -130,7 +130,6 @@ class ClientCore:
         self.direct_links = DirectLinks(me, effects, Links(effects, timers))
         self.direct_links.links.is_paused = lambda node: self.online_s == inf
         self.tickets = Tickets(effects)
-        self.received = 0  # how many messages
         self.lost_writes: list[str] = []  # why shared files are incomplete, which fails the program when it ends
         self.output = OutputReader(effects, self.tickets, self.writers)
         self.references = References(me, node, effects, timers, self.tickets, self.pulls, self)
@@ -289,7 +288,6 @@ class ClientCore:
 
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
         """Dispatch a message from the node or a worker. An unexpected type is dropped with a warning."""
-        self.received += 1
         route = self._routes.get(type(message))
         if route is None:
             self.effects.append(

@@ -316,6 +316,11 @@ class Attachment:
             self.arguments.localize(running)
         return running
 
+    @property
+    def has_queued(self) -> bool:
+        """Whether a task waits behind the running one."""
+        return bool(self._queue)
+
     def pulled(self, now: float) -> None:
         """Handle finished transfers: dequeue the tasks whose arguments are lost, and report those tasks as LOST."""
         for record in list(self._queue):

@@ -309,6 +309,7 @@ class Node:
         host, port = self._mesh.address
         self.record |= {"host": host, "port": port, "keyring": path}
         if not settings.get("guest"):
+            self._workers.agents.host = host
             self.record["state_directory"] = state_directory(str(self.record["name"]), path)
         self._mesh.start(monotonic())
 

@@ -129,6 +129,7 @@ class Reactor:
         self._switch_interval = SwitchInterval()
         self._closed = self._disowned = False
         self.on_background = on_background
+        self.on_message: Callable[[PeerID, object], None] | None = None  # called before the state machine gets each
         self.handlers: dict[type[Any], Callable[[Any], None]] = {  # DirectSockets adds its own handlers later
             fx.Send: self._send,
             fx.SendByNode: lambda effect: sockets.send_by_node(effect.to, encode(effect.message)),
@@ -268,6 +269,8 @@ class Reactor:
         except RemoteProtocolError as error:
             self.core.effects.append(fx.Warn("connect.invalid_message", str(error)))
             return
+        if self.on_message is not None:
+            self.on_message(peer, message)
         self.core.receive(peer, message, monotonic())
 
     def _run_effects(self) -> None:

@@ -17,6 +17,7 @@ from zmesh._runtime.session.detached import Detached, records_of
 from zmesh._runtime.session.names import NameHolder
 from zmesh._runtime.session.object_ref import ObjectRef, handles_of
 from zmesh._runtime.session.tasks import with_captured
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization
 from zmesh._wire.ids import actor_identity, is_durable
@@ -366,6 +367,8 @@ class Actors:
         self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_recorded: bool = False
     ) -> tuple[Any, Inputs | None]:
         """Serialize constructor or method arguments. Also return the objects that they depend on, or None."""
+        if shared.is_mounted:
+            shared.before_submission()
         payload: Any = None if kwargs or spec.held else calls.pack_plain(args)
         inputs = None
         if payload is None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._core.records import Entry, Inputs, Spec, StoredBlob
 from zmesh._runtime.session.function_cache import FunctionCache, PickledFunction
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef, handles_of
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection
 from zmesh._runtime.values.serialization import Packed
@@ -256,6 +257,8 @@ class Tasks:
             StoreFullError: large arguments do not fit into the object store.
         """
         session, reactor, core = self._session, self._reactor, self._core
+        if shared.is_mounted:
+            shared.before_submission()
         payload: Any = None if kwargs or spec.held else calls.pack_plain(args)
         inputs = None
         versions = captured.class_versions if captured else ANY_CLASS

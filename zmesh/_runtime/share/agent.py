@@ -13,8 +13,10 @@ from typing import Protocol
 
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.share.channel import CONTROL, Channel
+from zmesh._runtime.share.lanes import Lanes
 from zmesh._runtime.share.settings import Order, Share
 
+_RETAINED_BYTES = 8 << 20
 Readers = dict[int, Callable[[], None]]
 
 
@@ -32,6 +34,7 @@ def main() -> None:
     """Serve until the node closes standard input, which is the channel."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit())
     descriptors.raise_limit()
+    bytes(_RETAINED_BYTES)  # see `keep_buffers` in network/bulk_frames.py
     try:
         with contextlib.ExitStack() as cleanup:
             _serve(Channel(socket.socket(fileno=0)), socket.socket(fileno=int(sys.argv[1])), cleanup)
@@ -42,34 +45,51 @@ def main() -> None:
 
 
 def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStack) -> None:
-    role: Role | None = None
-    readers: Readers = {}
     link = channel.link.fileno()
+    received: list[tuple[bytes, bytes]] = []
+    while not received:
+        select.select([link], [], [])
+        received = [*channel.receive()]
+        if channel.is_closed:
+            return
+    _, _, *fields = json.loads(received.pop(0)[1])
+    order, readers = Order(*fields), Readers()
+    origin, me = bytes.fromhex(order.origin), bytes.fromhex(order.node)
+    lanes = Lanes(channel.send, order.host if origin else "", lambda node: node == origin or me < node)
+    role = _role(order, channel, lanes, keeper, readers, cleanup)
     while not channel.is_closed:
-        timeout_s = role.poll(monotonic()) if role else None
-        readable, writable, _ = select.select([link, *readers], [link] * bool(channel.unsent), [], timeout_s)
-        if writable:
+        lanes.now = monotonic()
+        for node, wrapped in received:
+            for frame in [wrapped] if node == CONTROL else lanes.receive(node, wrapped):
+                role.receive(node, frame, lanes.now)
+        role_s = role.poll(monotonic())
+        peers, writers, lanes_s = lanes.poll()
+        timeout_s = role_s if lanes_s is None else lanes_s if role_s is None else min(role_s, lanes_s)
+        if channel.unsent:
+            writers.append(link)
+        readable, writable, _ = select.select([link, *readers, *peers], writers, [], timeout_s)
+        lanes.now, received = monotonic(), []
+        if link in writable:
             channel.flush()
-        for node, frame in channel.receive() if link in readable else ():
-            if role is not None:
-                role.receive(node, frame, monotonic())
-            elif node == CONTROL:
-                _, _, *order = json.loads(frame)
-                role = _role(Order(*order), channel, keeper, readers, cleanup)
         for fd in readable:
-            if fd in readers:
+            if fd == link:
+                received = [*channel.receive()]
+            elif fd in readers:
                 readers[fd]()
+            elif fd in peers:
+                for frame in lanes.read(peers[fd]):
+                    role.receive(peers[fd], frame, lanes.now)
 
 
 def _role(
-    order: Order, channel: Channel, keeper: socket.socket, readers: Readers, cleanup: contextlib.ExitStack
+    order: Order, channel: Channel, lanes: Lanes, keeper: socket.socket, readers: Readers, cleanup: contextlib.ExitStack
 ) -> Role:
     if order.origin:
         from zmesh._runtime.share.mounter import Mounter
 
-        return Mounter(bytes.fromhex(order.origin), order.cache_root, channel, keeper, readers, cleanup)
+        return Mounter(order, channel, lanes, keeper, readers, cleanup)
     from zmesh._runtime.share.exporter import Exporter
 
     if order.share is None:
         sys.exit()
-    return Exporter(Share(*order.share), order, channel)
+    return Exporter(Share(*order.share), order, channel, lanes)

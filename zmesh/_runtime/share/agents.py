@@ -76,6 +76,7 @@ class Agents:
         self._timers = timers
         self._run_directory = run_directory
         self.secrets = [run_directory]  # the paths that are never exported
+        self.host = ""  # see `Order`
         self._cache_root = cache_root
         self._config_of = config_of
         self._shares = shares
@@ -198,6 +199,8 @@ class Agents:
             self._run_directory,
             self._cache_root,
             self.secrets,
+            self._node.hex(),
+            self.host,
         )
 
     def _write(self, agent: _Agent, node: NodeID, frame: bytes) -> None:

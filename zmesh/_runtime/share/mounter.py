@@ -13,6 +13,7 @@ from zmesh._base import stamps
 from zmesh._runtime.share import namespace, protocol
 from zmesh._runtime.share.channel import CONTROL, Channel
 from zmesh._runtime.share.control import Control
+from zmesh._runtime.share.lanes import Lanes
 from zmesh._runtime.share.mount.blocks import Blocks
 from zmesh._runtime.share.mount.cache import BlockCache
 from zmesh._runtime.share.mount.calls import Calls, Future, start
@@ -20,10 +21,12 @@ from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.filesystem import FileSystem
 from zmesh._runtime.share.mount.inputs import Inputs
+from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
 from zmesh._runtime.share.mount.nodes import STATUS_FILE, Nodes
 from zmesh._runtime.share.mount.order import Ordering
+from zmesh._runtime.share.mount.packs import Packs
 from zmesh._runtime.share.mount.workers import Workers
 from zmesh._runtime.share.settings import Order, Share, View
 from zmesh._system import mounts
@@ -34,11 +37,14 @@ _MOUNT_POINT = "@share"  # beside the run directories, whose names cannot contai
 class _Node:
     """See `host.Supervisor`."""
 
-    def __init__(self, control: Control) -> None:
+    def __init__(self, control: Control, lanes: Lanes, origin: bytes) -> None:
         self._control = control
+        self._lanes = lanes
+        self._origin = origin
 
     def changes_input(self, pid: int, path: str) -> Future:
         self._control.ask("changes_input", pid, path, then=(done := Future()).resolve)
+        done.then(lambda: self._lanes.follow_messages(self._origin))
         return done
 
     def writes_lost(self, problem: str) -> None:
@@ -56,36 +62,36 @@ class Mounter:
     """See `agent.Role`.
 
     Args:
-        origin: The node of the program.
         keeper: Keeps the descriptors that are sent over it open for as long as the node wants.
         readers: The event loop's callbacks, by descriptor.
     """
 
     def __init__(
         self,
-        origin: bytes,
-        cache_root: str,
+        order: Order,
         channel: Channel,
+        lanes: Lanes,
         keeper: socket.socket,
         readers: dict[int, Callable[[], None]],
         cleanup: contextlib.ExitStack,
     ) -> None:
-        self._origin = origin
+        self._origin = origin = bytes.fromhex(order.origin)
+        self._lanes = lanes
         self._control = Control(channel.send)
         self._workers: Workers | None = None
         self._keeper = keeper
         self._readers = readers
         self._cleanup = cleanup
-        self._calls = Calls(lambda frame: channel.send(origin, frame), 1 + int.from_bytes(os.urandom(6)))
-        self._cache = BlockCache(cache_root)
-        self._blocks = Blocks(self._calls, self._cache, channel.send)
+        self._calls = Calls(lambda frame: lanes.send(origin, frame), 1 + int.from_bytes(os.urandom(6)))
+        self._cache = BlockCache(order.cache_root)
+        self._blocks = Blocks(self._calls, self._cache, lanes.send)
+        self._listings = Listings(self._calls)
 
     def poll(self, now: float) -> float | None:
         """Run timers and send requests. Then use the wait for their replies to fill the cache."""
         self._calls.now = now
         timeout_s = self._calls.poll()
-        if not self._calls.is_gathering:
-            self._blocks.store()
+        self._blocks.store()
         return timeout_s
 
     def receive(self, node: bytes, frame: bytes, now: float) -> None:
@@ -102,12 +108,18 @@ class Mounter:
                 "reply": self._calls.on_reply,
                 "error": self._calls.on_error,
                 "forward": self._blocks.on_forward,
+                "outdate": self._outdate,
             }
             for name, *fields in protocol.decode(frame, protocol.TO_MOUNT):
                 if name == "block":
                     self._blocks.on_block(node, *fields)
                 elif node == self._origin:
                     of_export[name](*fields)
+
+    def _outdate(self, notice: int) -> None:
+        self._listings.outdate()
+        self._calls.notify("outdated", notice)
+        self._calls.hurry()
 
     def _obey(self, name: str, number: int, arguments: list[Any]) -> None:
         start(self._report(Order(*arguments)) if name == "order" else self._drain(number, *arguments))
@@ -125,6 +137,8 @@ class Mounter:
         self._control.notify("view", *view)
 
     async def _mount(self, order: Order, share: Share) -> View:
+        beginning = self._calls.call("begin")
+        beginning.then(lambda: setattr(self._listings, "has_local_workers", beginning.value))
         roots = [root for root, stamp in share.roots.items() if not await self._is_same(root, stamp)]
         targets = {root: root for root in roots} | {
             alias: real for alias, real in share.aliases.items() if os.path.realpath(alias) != os.path.realpath(real)
@@ -173,14 +187,18 @@ class Mounter:
         socket.send_fds(self._keeper, [b"."], fds)
         calls, device = self._calls, Device(fds[0], fds[1], self._keeper, self._cleanup)
         nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points))
-        node, order = _Node(self._control), Ordering(calls, device)
-        inputs, locks = Inputs(node), Locks(calls, device, node, order)
-        self._workers = workers = Workers(calls, device, node, order)
+        node, order = _Node(self._control, self._lanes, self._origin), Ordering(calls, device)
+        listings, packs = self._listings, Packs(calls, self._blocks, self._listings)
+        nodes.on_forgotten = listings.forgotten
+        inputs, locks = Inputs(node), Locks(calls, device, node, order, listings)
+        self._workers = workers = Workers(calls, device, node, order, listings)
         files = Files(
             calls,
             device,
             self._cache,
             blocks=self._blocks,
+            listings=listings,
+            packs=packs,
             nodes=nodes,
             workers=workers,
             order=order,
@@ -192,6 +210,8 @@ class Mounter:
             calls,
             device,
             nodes=nodes,
+            listings=listings,
+            packs=packs,
             files=files,
             order=order,
             inputs=inputs,

@@ -16,6 +16,11 @@ import msgpack
 BLOCK_BYTES = 128 << 10  # the unit of reading and caching
 ACKNOWLEDGED_BYTES_MIN = 16 << 10  # smaller blocks are exempt from flow control
 HASHED_BYTES_MAX = 8 * BLOCK_BYTES  # up to this size, the version of a file is the keys of its blocks
+SMALL_BYTES_MAX = 64 << 10  # files up to this size travel in packs
+PACK_FILES_MAX = 256
+ENTRIES_MAX = 30_000  # the names that a host caches, and so those of the largest directory that it can know as a whole
+LEASE_S = 1.0  # the longest time for which a host shows what it has cached
+RECORD = struct.Struct("<QIIQ3q?")  # the fields of Attributes
 READ, WRITE, APPEND, CREATE, EXCLUSIVE, TRUNCATE = (1 << bit for bit in range(6))
 SHARED_LOCK, EXCLUSIVE_LOCK, UNLOCK = range(3)
 END = (1 << 63) - 1  # of a locked range that includes all future bytes
@@ -24,27 +29,29 @@ NOW = "now"  # in place of a time
 _PACKER = msgpack.Packer(unicode_errors="backslashreplace")
 
 Schema = Mapping[str, Sequence[tuple[type, ...]]]
-_INT, _BYTES, _BOOL = (int,), (bytes,), (bool,)
+_INT, _BYTES, _BOOL, _LIST = (int,), (bytes,), (bool,), (list,)
 # A path may come as [path, is a directory, inode]. That is the inode which the host expects of the directory itself, or
 # else of the one that holds the name. If another has taken its place, the request fails with ESTALE.
 _PATH = (bytes, list)
 _TARGET = (int, *_PATH)  # a handle or a path
 _OPTIONAL, _TIME = (int, NoneType), (int, str, NoneType)
-# The arguments of each method of export/session.py. In a message, the number of the request precedes them.
+# The arguments of each request; see export/server.py. In a message, the number of the request precedes them.
 _OPERATIONS: Schema = {
     "begin": (),
     "stat": (_TARGET,),
-    "vacancy": (_PATH,),
+    "look": (_PATH,),
+    "survey": (_LIST, _INT),
+    "pack": (_PATH, _LIST, _BYTES, _BOOL),
+    "publish": (),
+    "outdated": (_INT,),
     "access": (_PATH, _INT),
     "entries": (_INT, _PATH, _BOOL),
     "readlink": (_PATH,),
     "space": (_PATH,),
-    "peek": (_INT, _PATH),
     "refresh": (_INT,),
     "read": (_INT, _INT, _BOOL),
     "received": (_INT,),
     "unresponsive": (_BYTES,),
-    "flush": (_INT,),
     "fsync": (_TARGET,),
     "close": (_INT,),
     "flock": (_INT, _INT),
@@ -63,11 +70,15 @@ CHANGES: Schema = {
     "remove": (_PATH, _BOOL),
     "open": (_INT, _PATH, _INT, _INT, _OPTIONAL),
     "reopen": (_INT, _INT, _INT),
-    "create": (_INT, _PATH, _INT),
+    "create": (_INT, _PATH, _INT, _INT),
+    "flush": (_INT,),
+    "replace": (_PATH, _PATH),
+    "adjust": (_TARGET, _OPTIONAL, _TIME, _TIME),
     "write": (_INT, _OPTIONAL, _BYTES),
     "patch": (_INT, _INT, _BYTES, _BYTES),
 }
-CONFIRMED_LATE = ("create", "write", "patch")  # the failure of one of these ends its sequence
+# The failure of one of these ends its sequence.
+CONFIRMED_LATE = ("create", "write", "patch", "flush", "replace", "adjust")
 TO_EXPORT: Schema = {
     **{name: (_INT, *types) for name, types in _OPERATIONS.items()},
     **{name: (_INT, _INT, *types) for name, types in CHANGES.items()},
@@ -75,6 +86,7 @@ TO_EXPORT: Schema = {
 TO_MOUNT: Schema = {
     "reply": (_INT, (list, bytes, bool, NoneType)),  # (request, value)
     "error": (_INT, (str,), (str,), _BOOL),  # (request, name of the error number, note, whether it fails the task)
+    "outdate": (_INT,),  # (notice); see export/leases.py
     "forward": (_BYTES, _BYTES),  # (name, node): send this block to that node
     "block": (_BYTES, (bytes, NoneType)),  # (name, sealed data), from another host
 }
@@ -113,6 +125,7 @@ class Attributes(NamedTuple):
     accessed_ns: int
     modified_ns: int
     changed_ns: int
+    is_own: bool = False  # whether it belongs to the program's user
 
     @classmethod
     def of(cls, status: os.stat_result, inode_mask: int) -> "Attributes":
@@ -121,7 +134,8 @@ class Attributes(NamedTuple):
         if not 0 <= accessed_ns | modified_ns | changed_ns <= END:
             accessed_ns, modified_ns, changed_ns = (max(-END, min(ns, END)) for ns in times)
         inode, mode, links, size = status.st_ino ^ inode_mask, status.st_mode, status.st_nlink, status.st_size
-        return tuple.__new__(cls, (inode, mode, links, size, accessed_ns, modified_ns, changed_ns))
+        is_own = status.st_uid == os.geteuid()
+        return tuple.__new__(cls, (inode, mode, links, size, accessed_ns, modified_ns, changed_ns, is_own))
 
     @property
     def stamp(self) -> bytes:
@@ -129,11 +143,33 @@ class Attributes(NamedTuple):
         return struct.pack("<2Q2q", self.inode, self.size, self.modified_ns, self.changed_ns)
 
 
+class Listed(NamedTuple):
+    """A directory, as the difference from the listing that a host has."""
+
+    attributes: Attributes
+    token: int  # identifies the listing
+    changed: dict[bytes, bytes]  # a RECORD for each name
+    removed: list[bytes] | None  # None stands for all names
+    newest_ns: int  # the time of the latest change in it
+    is_writable: bool
+    special: str  # a regular expression for the paths in it that may be hidden, or cannot be changed
+
+
 def is_large_block(value: object) -> bool:
     """Return whether the value of a reply is a block that must be acknowledged."""
     return (
-        type(value) is list and len(value) == 3 and type(value[1]) is bytes and len(value[1]) >= ACKNOWLEDGED_BYTES_MIN
+        type(value) is list and len(value) == 4 and type(value[1]) is bytes and len(value[1]) >= ACKNOWLEDGED_BYTES_MIN
     )
+
+
+def matched_form(path: bytes) -> str:
+    """Return a path as `Listed.special` is matched against it."""
+    text = os.fsdecode(path[1:])
+    if text.isascii():
+        return text
+    import unicodedata
+
+    return unicodedata.normalize("NFC", text)
 
 
 def shown(path: bytes) -> str:

@@ -29,11 +29,16 @@ class Status(enum.IntEnum):
     BEGIN = 2  # make its mappings current
     REFRESH = 3  # make the files that it keeps open for reading current
     RESUME = 4  # accept its changes again, after a write has failed
-    EPOCH = 5  # return how often this host has added a name
+    NEWS = 5  # it has got a message, so check what is cached before it is shown
     REPEATABLE = 6  # a retry of the task may repeat this thread's next changes
     UNREPEATABLE = 7
     DRAIN = 8  # wait while its other threads write, since they are about to be killed
     EXIT = 9  # wait for its writes, and fail the program if one has failed
+    SETTLE = 10  # wait for its writes, and return the error of one that has failed, once
+    ACTOR = 11  # it hosts an actor, whose changes are published
+    HAND_OVER = 12  # like FINISH, but return a ticket if possible, instead of waiting
+    POLL = 13  # return the tickets that have been confirmed
+    AWAIT_TICKETS = 14  # the same, after waiting for all
 
 
 class Share(NamedTuple):
@@ -75,6 +80,8 @@ class Order(NamedTuple):
     run_directory: str
     cache_root: str
     secrets: Sequence[str]
+    node: str  # its ID in hexadecimal
+    host: str  # the address of the node, or "" if it is a remote client's
 
 
 class View(NamedTuple):

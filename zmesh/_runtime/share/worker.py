@@ -3,16 +3,15 @@
 import contextlib
 import errno
 import os
-import sys
 from collections.abc import Iterator, Mapping
-from importlib.machinery import FileFinder, ModuleSpec
 from math import inf
 from time import monotonic
-from types import ModuleType
+from typing import Any
 
 import msgpack
 
 from zmesh._base.log import warn
+from zmesh._core.tasks.shared_files import News
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.settings import (
     Share,
@@ -24,7 +23,7 @@ from zmesh._runtime.share.settings import (
 )
 from zmesh.exceptions import RuntimeEnvError
 
-_STATUS_BYTES = 16 << 10
+_STATUS_BYTES = 32 << 10
 
 
 class Shared:
@@ -34,6 +33,7 @@ class Shared:
         share: What the job shares, or None if nothing.
         is_mounted: Whether `finish_task` has anything to do.
         must_begin: Whether `begin_task` has.
+        confirmed: The error, if any, for each ticket of `hand_over_task` whose writes have ended.
     """
 
     def __init__(self) -> None:
@@ -42,8 +42,11 @@ class Shared:
         self.is_mounted = self.must_begin = False
         self._has_mappings = self._is_refused = False  # the latter: whether the mount may refuse changes
         self._has_inputs = False  # whether it keeps files open for reading
-        self._refreshed_after = -1  # the messages that this worker had received when those were made current
-        self._tasks = 0  # how many have finished
+        self._has_news = False  # whether it has got a message since those were made current
+        self._news = News()
+        self._is_actor = False
+        self._ticket = 0
+        self.confirmed: dict[int, OSError | None] = {}
         self.is_detached = False
         self._has_view = False
         self._status = -1
@@ -64,15 +67,11 @@ class Shared:
         """Register with the mount, if there is one. This follows `enter`, and any exec."""
         if self.view.status_file:
             self._status, self.is_mounted = os.open(self.view.status_file, os.O_RDONLY), True
-            sys.path_hooks.insert(0, self._finder)
 
     def join(self, share: Share | None, *, is_detached: bool) -> None:
         """Begin to work for a job."""
         self.share = share if self._has_view else None
         self.is_detached = is_detached
-        for path in [*sys.path_importer_cache] if self.is_mounted else ():
-            if self.contains(path):
-                del sys.path_importer_cache[path]
 
     def check(self) -> None:
         """Raise RuntimeEnvError if tasks would not find the shared directories, and warn if not at their own paths."""
@@ -125,22 +124,34 @@ class Shared:
                 joined = added + own if share.platform == platform() else own + added  # or its binaries cannot run here
                 os.environ[name] = os.pathsep.join(dict.fromkeys(filter(None, joined)))
 
-    def epoch(self) -> tuple[int, bytes]:
-        """Return a value that changes with each task, and whenever this host adds a name to a shared directory."""
-        return self._tasks, os.pread(self._status, 32, Status.EPOCH)
+    def received(self, peer: bytes, message: object) -> None:
+        """Handle a message before anything acts on it."""
+        if self._news.is_in(peer, message):
+            self._has_news = True
+            self._ask(Status.NEWS)
 
-    def begin_task(self, messages: int, oldest_s: float = inf) -> None:
-        """Make the files that earlier tasks have left open current, and call `resume`.
+    def become_actor(self) -> None:
+        """Let other hosts see each file as soon as this process has closed it."""
+        self._is_actor = True
+        self._ask(Status.ACTOR)
 
-        Args:
-            messages: How many this worker has received. Calls that arrive together need only one round trip.
+    def before_submission(self) -> None:
+        """Wait for the writes of a task, which the task or call that it submits must see.
+
+        Raises:
+            OSError: One has failed.
         """
+        if not self._is_actor and (failure := self._ask(Status.SETTLE)):
+            raise OSError(*msgpack.unpackb(failure))
+
+    def begin_task(self, oldest_s: float = inf) -> None:
+        """Make the files that earlier tasks have left open current, and call `resume`."""
         self.resume(oldest_s)
         if self._has_mappings:
             self._ask(Status.BEGIN)
-        if self._has_inputs and messages != self._refreshed_after:
+        if self._has_inputs and self._has_news:
+            self._has_news = False
             self._ask(Status.REFRESH)
-            self._refreshed_after = messages
 
     def resume(self, oldest_s: float = inf) -> None:
         """End the refusal of changes that follows a failed write.
@@ -162,7 +173,23 @@ class Shared:
         Raises:
             OSError: A write has failed, or a file could not be reached, even if the task has ignored that.
         """
-        self._take_notes(Status.FINISH if is_over else Status.CONFIRM)
+        self._finish(Status.FINISH if is_over else Status.CONFIRM, started_s)
+
+    def hand_over_task(self, started_s: float) -> int:
+        """Like `finish_task`, but may return at once with a ticket; see `confirmed`. Otherwise return 0."""
+        self._finish(Status.FINISH if self._is_actor else Status.HAND_OVER, started_s)
+        return self._ticket
+
+    def poll(self, *, waits: bool) -> None:
+        """Update `confirmed`."""
+        self._note_confirmed(msgpack.unpackb(self._ask(Status.AWAIT_TICKETS if waits else Status.POLL)))
+
+    def _note_confirmed(self, rows: list[tuple[int, int, str]]) -> None:
+        for ticket, number, note in rows:
+            self.confirmed[ticket] = OSError(number, note) if number else None
+
+    def _finish(self, request: Status, started_s: float) -> None:
+        self._take_notes(request)
         failed_s, number, note = self._failure
         if failed_s >= started_s:
             raise OSError(number, note)
@@ -227,9 +254,10 @@ class Shared:
         return f"{path} is not in a shared directory. If it is the program's, add its directory to {SHARE_VARIABLE}"
 
     def _take_errors(self, request: Status) -> list[tuple[int, str, bool]]:
-        self._tasks += 1
         status = self._ask(request)
-        self._has_mappings, self._has_inputs, errors = msgpack.unpackb(status) if status else (False, False, [])
+        fields: Any = msgpack.unpackb(status) if status else (False, False, [], 0, [])
+        self._has_mappings, self._has_inputs, errors, self._ticket, confirmed = fields
+        self._note_confirmed(confirmed)
         self._is_refused = self._is_refused or any(fails_task for _, _, fails_task in errors)
         self.must_begin = self._has_mappings or self._has_inputs or self._is_refused
         return list(errors)
@@ -237,43 +265,6 @@ class Shared:
     def _ask(self, request: Status) -> bytes:
         """Read the status file; see mount/workers.py."""
         return os.pread(self._status, _STATUS_BYTES, request) if self.is_mounted else b""
-
-    def _finder(self, path: str) -> "_Finder":
-        if not self.contains(path) or os.path.splitext(path)[1] in (".zip", ".egg", ".whl"):
-            raise ImportError
-        return _Finder(path)
-
-
-class _Finder(FileFinder):
-    """Finds modules in a shared directory. Python would make a round trip to it for every import of any package."""
-
-    def __init__(self, path: str) -> None:
-        from importlib import machinery
-
-        super().__init__(
-            path,
-            (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
-            (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
-            (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
-        )
-        self._names: set[str] = set()
-        self._listed_ns = 0
-        self._checked_in: object = None  # the epoch in which `_names` was last found to be current
-
-    def invalidate_caches(self) -> None:
-        """List the directory again at the next import."""
-        super().invalidate_caches()
-        self._checked_in, self._listed_ns = None, 0
-
-    def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Look for a module only if the directory had such a name at this epoch's first import."""
-        if self._checked_in != (epoch := shared.epoch()):
-            with contextlib.suppress(OSError):
-                if (changed_ns := os.stat(self.path).st_ctime_ns) != self._listed_ns:
-                    self._names = {name.partition(".")[0] for name in os.listdir(self.path)}
-                    self._listed_ns = changed_ns
-            self._checked_in = epoch
-        return super().find_spec(fullname, target) if fullname.rpartition(".")[2] in self._names else None
 
 
 shared = Shared()  # of this process

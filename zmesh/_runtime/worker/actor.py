@@ -156,6 +156,8 @@ class ActorProcess:
         if self._plan["async"]:
             self.loop = self._new_loop()
         started_s = monotonic()
+        if not hasattr(cls, "__zmesh_runs_tasks__"):
+            shared.become_actor()
         try:
             with contextlib.nullcontext() if self.loop is None else self.loop.constructing():
                 self.instance = cls(*args, **kwargs)

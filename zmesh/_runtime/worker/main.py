@@ -70,6 +70,7 @@ from zmesh._runtime.worker import exit_handlers, host_errors
 from zmesh._runtime.worker.actor import ActorProcess
 from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart
+from zmesh._runtime.worker.held_results import HeldResults
 from zmesh._runtime.worker.interface import Outcome, stream_ended
 from zmesh._runtime.worker.loaded_functions import Loaded, LoadedFunctions
 from zmesh._runtime.worker.package_fetch import fetch_in_child
@@ -125,6 +126,7 @@ class Worker:
         self._must_raise = False  # whether the signal handler has yet to raise the exception for `_interrupt`
         self._defer_until = 0.0  # until this time, a cancellation waits for an import or a finalizer to finish
         self._exiting = False
+        self._held: HeldResults | None = None  # only if shared directories are mounted
         self._imports: ImportWatch | None = None  # only if the mesh has several hosts
         self._modules: outdated_modules.ModuleWatch | None = None
         self._checks_host = False  # whether `_check_host` has anything to check
@@ -198,6 +200,9 @@ class Worker:
         """Connect to the node and run tasks until the node stops this worker. Called in the new process."""
         generators.reseed()
         shared.open()
+        if shared.is_mounted:
+            self.reactor.on_message = shared.received
+            self._held = HeldResults(self.reactor, os.getpid())
         self.begin(start)
         self.sockets.open(start.peer)
         self._main_thread = get_ident()
@@ -213,6 +218,9 @@ class Worker:
             self.core.effects.append(fx.Send(self.core.node, Hello("worker", self.pid)))
             self.reactor.pump(monotonic())
         self.work()
+        if self._held is not None:
+            with self.reactor.lock:
+                self._held.drain()
         exit_handlers.finish()
         # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
         # needs them any more, unless they are warnings or tell the driver whether there are files to fetch.
@@ -326,7 +334,7 @@ class Worker:
     def _call(self, running: Running, spec: WorkSpec) -> Outcome:
         try:
             if shared.must_begin:
-                shared.begin_task(self.core.received)
+                shared.begin_task()
             if PROCESS.undo:
                 definitions.undo()
             if spec is not self._entered_spec or self._changes.expired:
@@ -362,8 +370,20 @@ class Worker:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
         if self._checks_host:
             self._check_host()
-        if shared.is_mounted:
+        if self._held is None:
+            return self._pack(running, spec, value)
+        has_next = self.core.thief.has_queued or any(group.queue for group in self.core.server.groups.values())
+        if not has_next or spec.num_returns != 1 or spec.options.get("retry"):
             shared.finish_task(running.started)
+            return self._pack(running, spec, value)
+        status, _, refs, _ = outcome = self._pack(running, spec, value)
+        if status == INLINE and not refs:  # an error can replace such a result
+            self._held.finish(running)
+        else:
+            shared.finish_task(running.started)
+        return outcome
+
+    def _pack(self, running: Running, spec: WorkSpec, value: Any) -> Outcome:
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
             if plain is not None:
@@ -486,7 +506,7 @@ class Worker:
             if shared.must_begin:
                 with self.reactor.lock:
                     calls_s = [call.started for call in self.core.server.running.values()]
-                shared.begin_task(self.core.received, min(calls_s, default=running.started))
+                shared.begin_task(min(calls_s, default=running.started))
             return self._arguments.read(running)
         except ArgumentLost as lost:
             raise lost.error from None

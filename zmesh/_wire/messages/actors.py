@@ -59,12 +59,13 @@ class Call:
 
     If the actor runs one call at a time, `lost` is the number of LOST results that the caller has received from this
     process. The actor skips calls that were sent after a LOST call but before the caller learned of the loss. The
-    caller resends the skipped calls.
+    caller resends the skipped calls. `submitted` is as in Work.
     """
 
     specs: list[Any]
     calls: list[Annotated[TaskRecord, Any]]
     lost: int = 0
+    submitted: int = 0
 
 
 @message(71)

@@ -127,13 +127,15 @@ class Work:
     counts the object's references, `[seq, index]` if only the client counts them, and nil if the object is not in the
     store.
 
-    `recall` lists earlier tasks to give back if they have not started.
+    `recall` lists earlier tasks to give back if they have not started. `submitted` changes whenever the client has
+    queued a task, and so tells the worker that shared files may have changed.
     """
 
     specs: list[Any]
     # The task records are not validated: only nodes validate messages, and nodes never read these records.
     tasks: list[Annotated[TaskRecord, Any]]
     recall: list[int] = field(default_factory=list)
+    submitted: int = 0
 
 
 @message(28)

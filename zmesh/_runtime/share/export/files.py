@@ -98,6 +98,14 @@ class Files:
         mask = self._tree.identities.mask_of(status.st_dev)
         return File(fd, path, flags, status.st_ino ^ mask, mask, is_appending=bool(flags & os.O_APPEND))
 
+    def open_unlocked(self, path: bytes) -> File:
+        """Open a file for reading, unless a host has a lock on it, which would delay its closing."""
+        if self._locked:
+            status = self._tree.entry(path)[2]
+            if status is not None and self._tree.identities.number_of(status) in self._locked:
+                raise error_of(errno.EBUSY)
+        return self._open(path, os.O_RDONLY, 0)
+
     def reopen(self, file: File, flags: int) -> File:
         """Open a file again that has no name left."""
         if file.attributes().links:

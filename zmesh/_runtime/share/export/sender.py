@@ -25,11 +25,12 @@ class Read(NamedTuple):
     node: bytes
     number: int
     may_forward: bool
-    load: Callable[[], tuple[bytes, bytes]]  # returns the key and the data
+    load: Callable[[], tuple[bytes, bytes, object]]  # returns the key, the data, and details for the reply
+    known: bytes = b""  # a key whose block the host has
 
 
 class Sender:
-    """Replies to reads with (key, data, b""), or with (key, None, node) if another host will send the data.
+    """Replies to reads with (key, data, b"", details), or (key, None, node, details) if that host will send the data.
 
     A reply with neither data nor a node means that the host should have the block in its own cache.
     """
@@ -80,19 +81,19 @@ class Sender:
     def _serve(self, request: Read, now: float) -> None:
         node, number = request.node, request.number
         try:
-            key, data = request.load()
+            key, data, details = request.load()
         except OSError as error:
             self._send(node, error_message(number, error))
             return
         holder = self._holders.replace(name := sealing.name_of(key), node)
-        if request.may_forward and holder == node:
-            self._send(node, ["reply", number, [key, None, b""]])
+        if request.may_forward and (holder == node or key == request.known):
+            self._send(node, ["reply", number, [key, None, b"", details]])
             return
         if request.may_forward and holder and self._avoided_until_s.get(holder, 0.0) <= now:
-            self._send(node, ["reply", number, [key, None, holder]])
+            self._send(node, ["reply", number, [key, None, holder, details]])
             self._send(holder, ["forward", name, node])
             return
-        self._send(node, ["reply", number, [key, data, b""]])
+        self._send(node, ["reply", number, [key, data, b"", details]])
         if len(data) >= ACKNOWLEDGED_BYTES_MIN and (node, number) not in self._in_flight:
             self._in_flight[node, number] = len(data), now
             self._window.in_flight += len(data)

@@ -71,14 +71,6 @@ class Session:
         """Return the status of an open file or a path."""
         return self.file(target).attributes() if isinstance(target, int) else self._files.look_up(target)
 
-    def vacancy(self, path: bytes) -> Attributes | bool:
-        """Like `stat`, but return True for a missing file that the rules and permissions allow to be created."""
-        with contextlib.suppress(OSError):
-            parent, _, status = self._tree.entry(path, changes=True)
-            if status is None and os.access(b".", os.W_OK, dir_fd=parent):
-                return True
-        return self.stat(path)
-
     def access(self, path: bytes, mode: int) -> None:
         """Check permissions, as `os.access` does."""
         parent, name = self._tree.parent(path)
@@ -108,6 +100,10 @@ class Session:
                 parent, name = self._tree.parent(target, changes=True)
                 os.utime(name, None, dir_fd=parent, follow_symlinks=False, **explicit)
         return self.stat(target)
+
+    def adjust(self, target: int | bytes, mode: int | None, *times: Time) -> Attributes:
+        """Like `change`, for a host that has not waited."""
+        return self.change(target, None, mode, *times)
 
     def _truncate(self, target: int | bytes, size: int) -> None:
         if isinstance(target, int):
@@ -188,15 +184,20 @@ class Session:
         os.link(name, as_, src_dir_fd=source, dst_dir_fd=to, follow_symlinks=False)
         return self._tree.identities.attributes(os.lstat(as_, dir_fd=to))
 
-    def rename(self, old: bytes, new: bytes) -> None:
-        """Rename a file or directory, replacing the destination."""
+    def rename(self, old: bytes, new: bytes) -> Attributes:
+        """Rename a file or directory, replacing the destination, and return its status."""
         self._tree.refuse_roots(old, new)
         source, old_name = self._tree.parent(old, changes=True)
-        is_directory = stat.S_ISDIR(os.lstat(old_name, dir_fd=source).st_mode)
+        is_directory = stat.S_ISDIR((status := os.lstat(old_name, dir_fd=source)).st_mode)
         destination, new_name = self._tree.parent(new, changes=True, is_directory=is_directory)
         if is_directory:
             self._tree.check_move(old, new)
         os.rename(old_name, new_name, src_dir_fd=source, dst_dir_fd=destination)
+        with contextlib.suppress(OSError):  # the program has taken it away already
+            status = os.lstat(new_name, dir_fd=destination)
+        return self._tree.identities.attributes(status)
+
+    replace = rename  # for a host that has not waited
 
     def remove(self, path: bytes, is_directory: bool) -> None:
         """Delete a file or an empty directory."""
@@ -234,17 +235,9 @@ class Session:
             self._truncate(handle, 0)
         return self._files.refresh(file)
 
-    def create(self, handle: int, path: bytes, mode: int) -> tuple[Attributes, bytes]:
-        """Like `open`, for a new file that the host has already begun to write."""
-        return self.open(handle, path, protocol.WRITE | protocol.CREATE | protocol.TRUNCATE, mode, None)
-
-    def peek(self, handle: int, path: bytes) -> tuple[Attributes, bytes | None]:
-        """Open a file for reading. If that is impossible, return its status and None."""
-        try:
-            return self.open(handle, path, protocol.READ, 0, None)
-        except OSError:
-            self.close(handle)
-            return self.stat(path), None
+    def create(self, handle: int, path: bytes, flags: int, mode: int) -> Attributes:
+        """Like `open`, for a file that the host has already begun to write."""
+        return self.open(handle, path, flags | protocol.CREATE, mode, None)[0]
 
     def refresh(self, handle: int) -> tuple[Attributes, bytes]:
         """See `Files.refresh`."""
@@ -269,9 +262,10 @@ class Session:
             file.write(offset + start, run)
         return file.attributes()
 
-    def flush(self, handle: int) -> None:
+    def flush(self, handle: int) -> Attributes:
         """See `Files.flush`."""
-        self._files.flush(self.file(handle))
+        self._files.flush(file := self.file(handle))
+        return file.attributes()
 
     def fsync(self, target: int | bytes) -> None:
         """Flush an open file or a directory to the disk."""

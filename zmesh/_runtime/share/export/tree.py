@@ -7,6 +7,7 @@ those, so a link that appears during a request cannot lead outside either.
 import contextlib
 import errno
 import os
+import re
 import stat
 from collections.abc import Iterable
 from time import monotonic
@@ -15,7 +16,7 @@ from typing import NamedTuple
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.export.identities import Identities
-from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, is_below, shown
+from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, is_below, matched_form, shown
 from zmesh._runtime.share.settings import Share, rules_of
 from zmesh._system import exports
 from zmesh.exceptions import ConfigError
@@ -188,6 +189,31 @@ class Tree:
             problem = str(error).removeprefix("runtime_env: ")
             raise ExplainedError(errno.EIO, f"{shown(path)} cannot be shared: {problem}", fails_task=True) from None
         return f"{_IGNORE_FILE} lists it" if is_ignored else self._withheld.get(path, "")
+
+    def special_paths(self, directory: bytes) -> str:
+        """See `Listed.special`."""
+        self.why_hidden(directory + b"/" + os.fsencode(_IGNORE_FILE), False)  # reads the rules, or says why it cannot
+        patterns = [f".*/{re.escape(_IGNORE_FILE)}", *self._patterns_in(directory)]
+        return f"(?si:{'|'.join(patterns)})"
+
+    def _patterns_in(self, directory: bytes) -> list[str]:
+        withheld = [re.escape(matched_form(path)) for path in self._withheld if os.path.dirname(path) == directory]
+        return withheld + self._rules[self._root_of(directory)].patterns_in(os.fsdecode(directory[1:]))
+
+    def is_hidden(self, path: bytes, status: os.stat_result, special: re.Pattern[str] | None) -> bool:
+        """Return whether an entry of a directory is not exported.
+
+        Args:
+            special: See `special_paths`. None will do if `has_rules` is False.
+        """
+        if (status.st_dev, status.st_ino) in self._identities:
+            return True
+        may_be = special is not None and special.fullmatch(matched_form(path))
+        return bool(may_be and self.why_hidden(path, stat.S_ISDIR(status.st_mode)))
+
+    def has_rules(self, directory: bytes) -> bool:
+        """Return whether any path in a directory is hidden by its name. Call `special_paths` first."""
+        return bool(self._patterns_in(directory))
 
     def check_move(self, old: bytes, new: bytes) -> None:
         """Refuse to rename a directory if that would reveal hidden files in it."""

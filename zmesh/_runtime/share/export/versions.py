@@ -45,15 +45,18 @@ class Versions:
         version = attributes.stamp
         if version in self._tracked:
             return version
-        remaining_ns = (
-            attributes.changed_ns - checked_ns + (TICK_NS if attributes.changed_ns % 10**9 else COARSE_TICK_NS)
-        )
-        if remaining_ns > 0 or not exports.track_changes(fd, path):
+        if not is_exact(fd, path, attributes, checked_ns):
             return b""
         self._tracked[version] = None
         if len(self._tracked) > TRACKED_MAX:
             del self._tracked[next(iter(self._tracked))]
         return version
+
+
+def is_exact(fd: int, path: bytes, attributes: Attributes, checked_ns: int) -> bool:
+    """Return whether any later change of a file will change its stamp."""
+    tick_ns = TICK_NS if attributes.changed_ns % 10**9 else COARSE_TICK_NS
+    return attributes.changed_ns + tick_ns <= checked_ns and exports.track_changes(fd, path)
 
 
 def _load_secret(directory: str) -> bytes:

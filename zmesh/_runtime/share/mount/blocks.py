@@ -3,7 +3,7 @@
 import contextlib
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from zmesh._runtime.share import protocol, sealing
 from zmesh._runtime.share.mount.calls import Calls, Future, start
@@ -20,6 +20,7 @@ class Block(NamedTuple):
 
     key: bytes
     data: bytes
+    details: Any = None  # of a pack
 
 
 class _Expected(NamedTuple):
@@ -63,7 +64,7 @@ class Blocks:
         if (contents, index) in self._recent:
             with contextlib.suppress(OSError):  # it was requested through a handle that has been closed since
                 return bytes((await self._recent[contents, index]).data)
-        if (key := contents.key_of(index)) and (data := self._load(key)) is not None:
+        if (key := contents.key_of(index)) and (data := self.load(key)) is not None:
             return data
         self.remember(contents, index, future := self.fetch(handle, index))
         return bytes((await future).data)
@@ -82,34 +83,40 @@ class Blocks:
 
     def fetch(self, handle: int, index: int) -> Future:
         """Request a block."""
-        start(self._fetch(handle, index, data := Future()))
-        return data
+        return self.request("read", handle, index)
+
+    def request(self, *request: object) -> Future:
+        """Send a request whose reply is a block; see export/sender.py."""
+        start(self._fetch(request, block := Future(self._calls.moment())))
+        return block
 
     def store(self) -> None:
         """Cache the small blocks that have arrived. Creating their files takes longer than fetching them."""
         while self._unstored:
             name, block = self._unstored.popitem()
-            self._cache.put(name, sealing.seal(*block))
+            self._cache.put(name, sealing.seal(block.key, block.data))
 
     def _sealed(self, name: bytes) -> bytes | None:
-        return sealing.seal(*self._unstored[name]) if name in self._unstored else self._cache.get(name)
+        block = self._unstored.get(name)
+        return self._cache.get(name) if block is None else sealing.seal(block.key, block.data)
 
-    def _load(self, key: bytes) -> bytes | None:
+    def load(self, key: bytes) -> bytes | None:
+        """Return a block from this host's cache."""
         name = sealing.name_of(key)
         return self._unstored[name].data if name in self._unstored else sealing.unseal(key, self._cache.get(name))
 
-    async def _fetch(self, handle: int, index: int, result: Future) -> None:
+    async def _fetch(self, request: tuple[Any, ...], result: Future) -> None:
         self._fetching += 1
         block = error = None
         try:
-            block = await self._obtain(handle, index)
+            block = await self._obtain(request)
         except OSError as failure:
             error = failure
         self._fetching -= 1
         result.resolve(block, error)
 
-    async def _obtain(self, handle: int, index: int) -> Block:
-        key, data, holder = await self._calls.call("read", handle, index, True)
+    async def _obtain(self, request: tuple[Any, ...]) -> Block:
+        key, data, holder, details = await self._calls.call(*request, True)
         if data is None:
             name = sealing.name_of(key)
             if holder or name in self._expected:
@@ -118,15 +125,15 @@ class Blocks:
                 if sealed is not None and data is not None:
                     self._cache.put(name, sealed)
             else:
-                data = self._load(key)
+                data = self.load(key)
             if data is not None:
-                return Block(key, data)
-            key, data, _ = await self._calls.call("read", handle, index, False)
+                return Block(key, data, details)
+            key, data, _, details = await self._calls.call(*request, False)
         if len(data) < protocol.ACKNOWLEDGED_BYTES_MIN:
             self._unstored[sealing.name_of(key)] = Block(key, data)
         else:
             self._cache.put(sealing.name_of(key), sealing.seal(key, data))
-        return Block(key, data)
+        return Block(key, data, details)
 
     async def _expect(self, name: bytes, holder: bytes) -> bytes | None:
         if name in self._early:

@@ -15,16 +15,17 @@ from zmesh._runtime.share import protocol
 
 # A frame costs far more than a request, so requests wait for each other. These are the longest waits:
 LINGER_S = 0.003  # of a request that nobody waits for
-UNANSWERED_S = 0.01  # for a reply to the previous frame
-GATHER_S = 0.005  # for the callers that this reply has released, if they usually return soon
+UNANSWERED_S = 0.002  # for a reply to the previous frame
+_STEP_S = 1e-7
 
 
 class Future:
     """A value or an error that will be known later."""
 
-    __slots__ = ("_callbacks", "error", "is_done", "value")
+    __slots__ = ("_callbacks", "asked_s", "error", "is_done", "value")
 
-    def __init__(self) -> None:
+    def __init__(self, asked_s: float = -inf) -> None:
+        self.asked_s = asked_s  # of a request: the `Calls.moment` at which it was made
         self.is_done = False
         self.value: Any = None
         self.error: OSError | None = None
@@ -70,21 +71,27 @@ class Calls:
 
     Attributes:
         now: The time, which the event loop keeps current.
+        answered_s: When the request was made whose reply was handled last.
+        round_trip_s: The shortest so far.
     """
 
     def __init__(self, send: Callable[[bytes], None], first_number: int) -> None:
-        self.now = 0.0
+        self.now = self._moment_s = 0.0
+        self.answered_s, self.round_trip_s = -inf, inf
         self.timers = Timers()
         self._send = send
         self._numbers = itertools.count(first_number)
         self._pending: dict[int, Future] = {}
-        self._outbox: list[list[Any]] = [["begin", 0]]
+        self._outbox: list[list[Any]] = []
         self._outbox_bytes = 0
         self._queued_s = inf  # of the oldest request in the outbox
         self._is_urgent = False
         self._awaits_reply = False  # whether nothing has arrived since urgent requests were sent
-        self._expected = 0  # how many more callers should make their next request before the frame is sent
-        self._expected_until_s = 0.0
+
+    def moment(self) -> float:
+        """Return about the time, later at each call. The export handles later requests after this moment."""
+        self._moment_s = moment_s = max(self.now, self._moment_s + _STEP_S)
+        return moment_s
 
     def call(self, name: str, *arguments: Any) -> Future:
         """Send a request that a caller waits for."""
@@ -93,7 +100,7 @@ class Calls:
 
     def post(self, name: str, *arguments: Any, nbytes: int = 0) -> Future:
         """Send a request soon, in one frame with others."""
-        number, future = next(self._numbers), Future()
+        number, future = next(self._numbers), Future(self.moment())
         self._pending[number] = future
         self._queue([name, number, *arguments], nbytes)
         return future
@@ -105,19 +112,6 @@ class Calls:
     def hurry(self) -> None:
         """Stop waiting for further requests."""
         self._is_urgent = True
-
-    def caller_released(self) -> None:
-        """Hold the next frame for a moment, for a caller that is likely to make another request."""
-        self._expected += 1
-
-    @property
-    def is_gathering(self) -> bool:
-        """Whether the next frame waits only for the callers that the last reply has released."""
-        return bool(self._expected) and self.now < self._expected_until_s
-
-    def caller_waits(self) -> None:
-        """Note that a caller has begun to wait for a reply."""
-        self._expected = max(0, self._expected - 1)
 
     def sleep(self, seconds: float) -> Future:
         """Return a future that is done after some time."""
@@ -137,7 +131,7 @@ class Calls:
         if self._outbox:
             self._send(protocol.encode(self._outbox))
         self._outbox, self._outbox_bytes, self._queued_s = [], 0, inf
-        self._awaits_reply, self._is_urgent, self._expected = self._is_urgent, False, 0
+        self._awaits_reply, self._is_urgent = self._is_urgent, False
 
     def poll(self) -> float | None:
         """Run timers and send what is due. Return the seconds after which to call this again, or None."""
@@ -147,33 +141,30 @@ class Calls:
         if (due_s := self._due_s()) <= now:
             self._flush()
             due_s = inf
-        due_s = min(due_s, timers.soonest_s, self._expected_until_s if self.is_gathering else inf)
+        due_s = min(due_s, timers.soonest_s)
         return None if due_s == inf else max(0.0, due_s - now)
 
     def _due_s(self) -> float:
         if self._awaits_reply:
             return self._queued_s + UNANSWERED_S
-        due_s = self._queued_s + (0.0 if self._is_urgent else LINGER_S)
-        return max(due_s, self._expected_until_s) if self._expected else due_s
+        return self._queued_s + (0.0 if self._is_urgent else LINGER_S)
 
-    def _answered(self) -> None:
-        if self._awaits_reply:
-            self._awaits_reply = False
-            self._expected_until_s = self.now + GATHER_S
+    def _resolve(self, number: int, value: Any, error: OSError | None) -> None:
+        self._awaits_reply = False
+        if (future := self._pending.pop(number, None)) is not None:
+            self.answered_s = future.asked_s
+            self.round_trip_s = min(self.round_trip_s, self.now - future.asked_s)
+            future.resolve(value, error)
 
     def on_reply(self, number: int, value: Any) -> None:
         """Handle the reply to a request."""
-        self._answered()
         if protocol.is_large_block(value):
             self.notify("received", number)
-        if number in self._pending:
-            self._pending.pop(number).resolve(value)
+        self._resolve(number, value, None)
 
     def on_error(self, number: int, name: str, note: str, fails_task: bool) -> None:
         """Handle the failure of a request."""
-        self._answered()
         # ENOSYS would make the kernel stop sending requests of that kind, and pretend that some succeed.
         code = getattr(errno, name, errno.EIO) if name.isupper() and name != "ENOSYS" else errno.EIO
         error = protocol.ExplainedError(code, note, fails_task=fails_task) if note else protocol.error_of(code)
-        if number in self._pending:
-            self._pending.pop(number).resolve(error=error)
+        self._resolve(number, None, error)

@@ -1,8 +1,10 @@
 """The kernel's requests about open files. Each public coroutine handles the request of that name.
 
-A write returns before the export has confirmed it. Closing, `fsync` and the end of a task wait for the confirmation.
+A small file is opened for reading from the cache. Opening for writing, writing and closing return before the export has
+confirmed them. The end of a task, `fsync` and an actor's `close` wait for that.
 """
 
+import contextlib
 import errno
 import functools
 import itertools
@@ -10,8 +12,6 @@ import os
 import stat
 import struct
 from collections import deque
-from math import inf
-from typing import NamedTuple
 
 from zmesh._runtime.share import protocol
 from zmesh._runtime.share.mount import fuse
@@ -20,29 +20,33 @@ from zmesh._runtime.share.mount.calls import Calls, Future
 from zmesh._runtime.share.mount.fuse import Request
 from zmesh._runtime.share.mount.host import Cache, Kernel
 from zmesh._runtime.share.mount.inputs import Inputs
+from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.nodes import Nodes
 from zmesh._runtime.share.mount.order import Ordering, fail
+from zmesh._runtime.share.mount.packs import Packs
 from zmesh._runtime.share.mount.records import Contents, File, Node, Worker
 from zmesh._runtime.share.mount.workers import Workers
-from zmesh._runtime.share.protocol import APPEND, BLOCK_BYTES, CREATE, READ, TRUNCATE, WRITE, Attributes
+from zmesh._runtime.share.protocol import (
+    APPEND,
+    BLOCK_BYTES,
+    CREATE,
+    EXCLUSIVE,
+    READ,
+    SMALL_BYTES_MAX,
+    TRUNCATE,
+    WRITE,
+    Attributes,
+)
 from zmesh._runtime.share.settings import Status
 from zmesh._runtime.share.window import Window
 
 AHEAD_MIN, AHEAD_MAX = 8, 48  # the blocks that are requested ahead of a sequential reader
-PEEK_S = 0.1  # a file that was opened with its lookup is closed unless the kernel opens it within this time
+ATTACH_S = 0.1  # a file that was opened from the cache is opened at the export if it stays open for this long
+AWAITED_BYTES_MIN = 1 << 20  # after this much was written, closing waits, which then costs little
 _REQUEST_BYTES = 256  # what a write counts in the window, beyond its data
-_FLAGS = {os.O_APPEND: APPEND, os.O_CREAT: CREATE, os.O_EXCL: protocol.EXCLUSIVE, os.O_TRUNC: TRUNCATE}
-
-
-class _Peek(NamedTuple):
-    """A file that was opened together with its lookup."""
-
-    handle: int
-    node: Node
-    contents: Contents
-    first_block: Future
-    timer: int
+_PROVISIONAL_INODES = 1 << 63  # above those of export/identities.py
+_FLAGS = {os.O_APPEND: APPEND, os.O_CREAT: CREATE, os.O_EXCL: EXCLUSIVE, os.O_TRUNC: TRUNCATE}
 
 
 class Files:
@@ -55,6 +59,8 @@ class Files:
         cache: Cache,
         *,
         blocks: Blocks,
+        listings: Listings,
+        packs: Packs,
         nodes: Nodes,
         workers: Workers,
         order: Ordering,
@@ -65,82 +71,61 @@ class Files:
         self._kernel = kernel
         self._cache = cache
         self._blocks = blocks
+        self._listings = listings
+        self._packs = packs
         self._nodes = nodes
         self.workers = workers
         self._order = order
         self._inputs = inputs
         self._locks = locks
         self.handles = itertools.count(1)
-        self._peeks: dict[int, _Peek] = {}  # by thread
+        self._unattached: dict[int, File] = {}  # by handle; see `File.attach`
+        self._attach_timer = 0
         self._window = Window()
         self._blocked_writers: deque[Future] = deque()
 
     # Opening and closing.
 
-    async def look_up(self, parent: Node, name: bytes, thread: int) -> Node:
-        """Find a name.
-
-        If another directory has replaced the parent, the kernel must resolve the path again. ESTALE asks for that, but
-        `mkdir` and the like ignore it here. So they learn whether the new directory has the name, from a node whose
-        every use gives ESTALE.
-        """
-        try:
-            return await self._look_up(parent, name, thread)
-        except OSError as error:
-            if error.errno != errno.ESTALE:
-                raise
-        attributes = Attributes(*await self._calls.call("stat", parent.path(name)))
-        return self._nodes.found(parent, name, attributes._replace(inode=0), -inf, is_new=True)
-
-    async def _look_up(self, parent: Node, name: bytes, thread: int) -> Node:
-        """While a directory's files are read in turn, also open the file and request its first block."""
-        calls = self._calls
-        self._drop_peek(thread)
-        parent.creatable = b""
-        if not (parent.is_being_read and thread) or name in parent.children:
-            fields = await calls.call("vacancy" if parent.is_being_filled else "stat", parent.place(name))
-            if fields is True:
-                parent.creatable = name
-                raise protocol.error_of(errno.ENOENT)
-            return self._nodes.found(parent, name, Attributes(*fields), calls.now)
-        peeking = calls.call("peek", handle := next(self.handles), parent.place(name))
-        first_block = self._blocks.fetch(handle, 0)
-        fields, version = await peeking
-        node = self._nodes.found(parent, name, Attributes(*fields), calls.now)
-        if version is not None:
-            node.refreshed(fields, version, now=calls.now)
-            if not node.writes:
-                self._blocks.remember(node.contents, 0, first_block)
-            timer = calls.timers.set(calls.now + PEEK_S, lambda now: self._drop_peek(thread))
-            self._peeks[thread] = _Peek(handle, node, node.contents, first_block, timer)
-        return node
-
-    def _drop_peek(self, thread: int) -> None:
-        if (peek := self._peeks.pop(thread, None)) is not None:
-            self._calls.timers.cancel(peek.timer)
-            self._calls.notify("close", peek.handle)
-            if peek.node.parent is not None:
-                peek.node.parent.is_being_read = False
-
     async def open(self, node: Node, request: Request) -> bytes:
-        """Open a file. Its first block is requested in the same round trip."""
-        flags, handle = _portable(*request.fields("=I")), next(self.handles)
+        """Open a file, if possible without waiting for the export."""
+        flags, handle, thread = _portable(*request.fields("=I")), next(self.handles), request.thread
         if node is self._nodes.status:
-            self.workers.add(handle, request.thread)
+            self.workers.add(handle, thread)
             return fuse.open_body(handle, fuse.DIRECT_IO)
-        worker, sequence = self.workers.of(request.thread), 0
-        if node.parent is not None:
-            node.parent.is_being_read = flags == READ
+        worker, sequence, directory = self.workers.of(thread), 0, node.parent
+        if flags != WRITE | APPEND and node.creation is not None:
+            self._calls.hurry()
+            await node.creation
         if flags & TRUNCATE:
-            await self._inputs.changing(worker, node, request.thread, empties=True)
+            await self._inputs.changing(worker, node, thread, empties=True)
         if flags & READ:
             await self._inputs.reading(worker, node)
-        if flags == READ and (peek := self._peeks.get(request.thread)) is not None and peek.node is node:
-            self._calls.timers.cancel(self._peeks.pop(request.thread).timer)
-            self._fill_pages(peek)
-            return self._add(peek.handle, node, flags, worker, request.thread)
         if flags & TRUNCATE:
             sequence = await self._order.admit(worker, node)
+        if directory is None or not self._is_known(node, worker):
+            return await self._open_at_export(node, handle, flags, sequence, worker, thread)
+        if flags == READ and node.writes == node.confirmed_writes:
+            is_small = self._listings.of(directory).is_being_read = node.attributes.size <= SMALL_BYTES_MAX
+            found = await self._packs.contents(node, directory, worker) if is_small else None
+            if found is not None and node.is_attached and node.writes == node.confirmed_writes:
+                return self._open_from_cache(node, handle, *found, worker)
+        elif self._may_open_late(node, directory, flags, worker):
+            await self._await_window()
+            return self._open_late(node, handle, flags, worker, thread)
+        return await self._open_at_export(node, handle, flags, sequence, worker, thread)
+
+    def _is_known(self, node: Node, worker: Worker) -> bool:
+        """Return whether a file has just been looked up, as it has not if it is opened through /dev/fd."""
+        is_recent = max(node.checked_s, node.changed_s) > self._calls.now - 2 * protocol.LEASE_S
+        return is_recent and node.is_attached and not self._listings.is_exact(worker)
+
+    async def _open_at_export(
+        self, node: Node, handle: int, flags: int, sequence: int, worker: Worker, thread: int
+    ) -> bytes:
+        """The first block is requested in the same round trip."""
+        if node.creation is not None:
+            self._calls.hurry()
+            await node.creation
         known, writes = node.attributes, node.writes
         opening = self._calls.call("open", sequence, handle, node.place(), flags, 0, known.inode)
         is_here = node.paged is node.contents or self._blocks.has(node.contents, 0)
@@ -149,67 +134,124 @@ class Files:
         try:
             reply = await opening
         except OSError as error:
-            if error.errno != errno.ESTALE or not node.files:
+            others = [file.handle for file in node.files.values() if file.data is None or file.attachment]
+            if error.errno != errno.ESTALE or not others:
                 raise
-            reply, first_block = await self._calls.call("reopen", sequence, handle, next(iter(node.files)), flags), None
-        node.refreshed(*reply, now=self._calls.now)
+            reply, first_block = await self._calls.call("reopen", sequence, handle, others[0], flags), None
+        if flags & TRUNCATE:
+            self.changed(node)
+        node.refreshed(*reply, asked_s=self._calls.answered_s)
         if first_block is not None and node.writes == writes:
             self._blocks.remember(node.contents, 0, first_block)
-        return self._add(handle, node, flags, worker, request.thread)
+        return self._add(handle, node, flags, worker, thread)
 
-    def _fill_pages(self, peek: _Peek) -> None:
-        """Save the kernel its request for a small file. Without a handle, it cannot be waiting for any of its pages."""
-        node, block = peek.node, peek.first_block.value
-        is_current = node.contents.version and node.contents is peek.contents and not node.writes
-        is_whole = block is not None and len(block.data) == node.attributes.size
-        if is_current and is_whole and not node.files and node.paged is None:
-            self._kernel.reply(fuse.store_pages(node.number, block.data))
+    def changed(self, node: Node) -> None:
+        """Handle a change of a file's contents or attributes that has just been answered."""
+        node.changed_s = max(node.changed_s, self._calls.answered_s)
+        self._listings.changed(node)
+
+    def _open_from_cache(self, node: Node, handle: int, version: bytes, data: bytes, worker: Worker) -> bytes:
+        if version != node.contents.version:
+            node.contents = Contents(version)
+        if node.paged is None and not node.files:  # without a handle, the kernel cannot be waiting for any of its pages
+            self._kernel.reply(fuse.store_pages(node.number, data))
             node.paged = node.contents
+        body = self._add(handle, node, READ, worker, 0)
+        self._unattached[handle] = file = node.files[handle]
+        file.data = data
+        if not self._attach_timer:
+            self._attach_older([])
+        return body
+
+    def _attach_older(self, files: list[File]) -> None:
+        """An open file must outlive its name."""
+        for file in files:
+            if self._unattached.pop(file.handle, None):
+                file.attach(self._calls)
+        newer, self._attach_timer = [*self._unattached.values()], 0
+        if newer:
+            due_s = self._calls.now + ATTACH_S / 2
+            self._attach_timer = self._calls.timers.set(due_s, lambda now: self._attach_older(newer))
+
+    def _may_open_late(self, node: Node, directory: Node, flags: int, worker: Worker) -> bool:
+        """Return whether an existing file will open, and no process here minds if another has replaced it."""
+        if flags & READ or not flags & (APPEND | TRUNCATE) or any(file.flags & READ for file in node.files.values()):
+            return False
+        is_writable = node.attributes.is_own and node.attributes.mode & 0o311 == 0o200  # a running program is not
+        return is_writable and worker.failure is None and self._listings.may_write(directory, node.name, worker)
+
+    def _open_late(self, node: Node, handle: int, flags: int, worker: Worker, thread: int) -> bytes:
+        """Treat the opening of a file as its first write."""
+        assert node.parent is not None
+        if flags & TRUNCATE:
+            node.assume(node.attributes._replace(size=0, modified_ns=self._listings.export_ns()))
+        node.contents = Contents()
+        body = self._add(handle, node, flags, worker, thread)
+        arguments = worker.sequence, handle, node.parent.place(node.name), flags, stat.S_IMODE(node.attributes.mode)
+        self._listings.named(node.parent, node.name, node, self._send([node.files[handle]], 0, "create", *arguments))
+        return body
 
     async def create(self, parent: Node, name: bytes, flags: int, mode: int, request: Request) -> tuple[Node, bytes]:
-        """Create and open a file. Return its node, and the reply for its handle."""
+        """Create and open a file. Return its node, and the reply for its handle.
+
+        The kernel locks the directory meanwhile, so this waits only if the outcome is in doubt.
+        """
         flags, handle, worker = _portable(flags | os.O_CREAT), next(self.handles), self.workers.of(request.thread)
-        sequence, opening = await self._order.admit(worker, parent), None
-        if name == parent.creatable and flags == WRITE | CREATE | TRUNCATE:
-            opening = self._calls.call("create", sequence, handle, parent.place(name), mode)
-            empty = Attributes(0, stat.S_IFREG | mode, 1, 0, 0, 0, 0)
-            node = self._nodes.found(parent, name, empty, self._calls.now, is_new=True)
-        else:
-            fields, version = await self._calls.call("open", sequence, handle, parent.place(name), flags, mode, None)
-            parent.is_being_filled = True
-            node = self._nodes.found(parent, name, Attributes(*fields), self._calls.now)
-            node.refreshed(fields, version, now=self._calls.now)
+        await self._await_window()
+        sequence = await self._order.admit(worker, parent)
+        ignores_contents = flags & WRITE and (flags & TRUNCATE or not flags & READ) and not flags & EXCLUSIVE
+        if ignores_contents and mode & 0o200 and self._listings.may_write(parent, name, worker):
+            return self._create_late(parent, name, handle, flags, mode, worker, request.thread)
+        opening = self._calls.call("open", sequence, handle, parent.place(name), flags, mode, None)
+        if flags & EXCLUSIVE:  # the file may serve as a lock
+            self._listings.outdate_for(worker)
+        fields, version = await opening
+        node = self._nodes.found(parent, name, Attributes(*fields), opening.asked_s)
+        node.refreshed(fields, version, asked_s=opening.asked_s)
+        self._listings.named(parent, name, node)
+        self._listings.touch(parent)
         if not node.attributes.size:  # or another machine has created it since the lookup
             node.maker = node.creator = worker.task
         body = self._add(handle, node, flags, worker, request.thread)
-        if opening is not None:
-            self._confirm_later(node.files[handle], opening)
+        node.files[handle].is_unpublished = True
         return node, body
 
-    def _confirm_later(self, file: File, opening: Future) -> None:
-        """Treat a file's creation as its first write, since the kernel locks the directory until it has a reply."""
-        file.node.creation = file.last_write = file.worker.last_request = opening
+    def _create_late(
+        self, parent: Node, name: bytes, handle: int, flags: int, mode: int, worker: Worker, thread: int
+    ) -> tuple[Node, bytes]:
+        now_ns = self._listings.export_ns()
+        empty = Attributes(0, stat.S_IFREG | mode, 1, 0, now_ns, now_ns, now_ns, True)
+        node = self._nodes.found(parent, name, empty, self._calls.moment(), is_new=True)
+        node.provisional_inode, node.maker, node.creator = _PROVISIONAL_INODES + node.number, worker.task, worker.task
+        body = self._open_late(node, handle, flags, worker, thread)
+        self._listings.touch(parent)
+        node.creation = creation = node.files[handle].last_write
+        assert creation is not None
 
         def confirmed() -> None:
-            if opening.error is None:
-                file.node.creation = None
-                file.node.refreshed(*opening.value, now=self._calls.now)
-            else:
-                fail([file], opening.error)
+            if creation.error is None:
+                node.creation = None
+                if Attributes(*creation.value).size:  # another machine has created it since the lookup
+                    node.maker = node.creator = None
+            elif node.is_attached and node.parent is not None:
+                self._nodes.detach(node.parent, node.name)
 
-        opening.then(confirmed)
+        creation.then(confirmed)
+        return node, body
 
     def _add(self, handle: int, node: Node, flags: int, worker: Worker, thread: int) -> bytes:
         file = node.files[handle] = worker.files[handle] = File(handle, node, flags, worker, node.contents)
         if flags & TRUNCATE and not flags & APPEND:
             file.writer = thread
+        file.is_unpublished = bool(flags & TRUNCATE)
         if flags & TRUNCATE and node.twin is not None:
             node.twin.truncate(0)
         if file.is_mappable:  # its pages are dropped, so that the twin sees all that the kernel has
             node.twin = node.twin or self._cache.new_twin()
             file.worker.mappable[handle] = node
         keeps_pages = node.paged == node.contents and not file.is_mappable
-        return fuse.open_body(handle, fuse.DIRECT_IO if file.is_direct else fuse.KEEP_CACHE * keeps_pages)
+        caching = fuse.DIRECT_IO if file.is_direct else fuse.KEEP_CACHE * keeps_pages
+        return fuse.open_body(handle, caching | fuse.NO_FLUSH * (flags == READ))  # its locks end with its release
 
     async def flush(self, node: Node, request: Request) -> None:
         """Close one descriptor, which releases its process's record locks on the file."""
@@ -218,15 +260,20 @@ class Files:
             return
         file = node.files[handle]
         await self._locks.release_owner(file, owner)
-        await self._confirm(file)
+        is_awaited = file.worker.is_actor or file.has_locked or file.unflushed_bytes >= AWAITED_BYTES_MIN
+        await self._confirm(file, waits=is_awaited, publishes=file.worker.is_actor)
 
     async def fsync(self, node: Node, request: Request) -> None:
-        """Write a file to the disk of the program's machine."""
+        """Write a file to the disk of the program's machine, and let all hosts see it."""
         await self._sync(node.files[request.fields("=Q")[0]])
 
     async def _sync(self, file: File) -> None:
-        await self._calls.call("fsync", file.handle)
-        await self._confirm(file)
+        if await file.is_orphan(self._calls):
+            return
+        syncing, file.is_unpublished = self._calls.call("fsync", file.handle), True
+        file.worker.outdated_s = self._calls.moment()
+        await self._confirm(file, waits=True, publishes=True)
+        await syncing
 
     async def release(self, node: Node, request: Request) -> None:
         """Close the last descriptor or mapping. The kernel does not wait for this."""
@@ -240,10 +287,15 @@ class Files:
         file = node.files.pop(handle)
         del file.worker.files[handle]
         file.worker.mappable.pop(handle, None)
+        self._unattached.pop(handle, None)
         self._locks.closed(file)
+        if not node.files:
+            node.provisional_inode = 0
         if file.node.twin is not None and not _mappers(node):
             file.node.twin.close()
             file.node.twin = None
+        if file.data is not None and file.attachment is None:
+            return
         # A program cannot be run while it is open for writing.
         if file.has_locked or (file.flags & WRITE and file.node.attributes.mode & 0o111):
             file.worker.last_request = self._calls.call("close", handle)
@@ -256,8 +308,6 @@ class Files:
         """Read a range. It is short only at the end of the file."""
         handle, offset, size, flags = request.fields("=QQII")
         if node is self._nodes.status:
-            if offset == Status.EPOCH:
-                return b"%d" % self._nodes.created
             return await self.workers.read_status(handle, offset, request.thread)
         file = node.files[handle]
         is_direct = file.is_direct and bool(flags & fuse.FOR_CALLER)  # or it is a page fault
@@ -279,6 +329,12 @@ class Files:
 
     async def _read(self, file: File, offset: int, size: int, *, is_direct: bool) -> bytes:
         node, handle, parts = file.node, file.handle, []
+        if file.data is not None:
+            is_current = file.contents is node.contents and not node.is_outdated
+            if is_current:
+                node.paged = node.contents
+            if is_current or await file.is_orphan(self._calls):
+                return self._provide(file, offset, size, file.data[offset : offset + size], is_direct=is_direct)
         if node.is_outdated:
             self._start_refresh(node, handle)
         if node.refreshing is not None:
@@ -293,10 +349,13 @@ class Files:
             parts.append(block[max(0, start) : start + size])
             if len(block) < BLOCK_BYTES:
                 break
-        data = b"".join(parts)
-        if node.twin is not None and not is_direct:
-            node.twin.write(offset, data.ljust(size, b"\0"))
-            node.has_pages = True
+        return self._provide(file, offset, size, b"".join(parts), is_direct=is_direct)
+
+    @staticmethod
+    def _provide(file: File, offset: int, size: int, data: bytes, *, is_direct: bool) -> bytes:
+        if file.node.twin is not None and not is_direct:
+            file.node.twin.write(offset, data.ljust(size, b"\0"))
+            file.node.has_pages = True
         return data
 
     def _start_refresh(self, node: Node, handle: int) -> None:
@@ -307,7 +366,7 @@ class Files:
             if node.refreshing is reply:
                 node.refreshing = None
             if reply.error is None:
-                node.refreshed(*reply.value, now=self._calls.now)
+                node.refreshed(*reply.value, asked_s=reply.asked_s)
             else:
                 node.is_outdated = True
 
@@ -339,11 +398,14 @@ class Files:
         sequence = await self._order.admit(file.worker, node)
         if not is_append:
             file.writer = request.thread
+        file.is_untouched = False
+        file.unflushed_bytes += size
         step = max(1, size) if is_append else BLOCK_BYTES
         for start in range(0, size, step):
             await self._await_window(file)
             part, position = data[start : start + step], None if is_append else offset + start
             self._send([file], len(part), "write", sequence, handle, position, part)
+            self._grow(node, len(part) + (node.attributes.size if position is None else position))
             if node.twin is not None and not file.is_direct:
                 node.twin.write(offset + start, part)
                 node.has_pages = True
@@ -356,6 +418,12 @@ class Files:
             if flags & os.O_DSYNC:  # the kernel does this only for writes through its cache
                 await self._sync(file)
         return struct.pack("=I4x", size)
+
+    def _grow(self, node: Node, end: int) -> None:
+        """Estimate the attributes after a write, until the export reports them."""
+        inode, mode, links, size, accessed_ns, _, _, is_own = node.attributes
+        now_ns = self._listings.export_ns()
+        node.assume(Attributes(inode, mode, links, max(size, end), accessed_ns, now_ns, now_ns, is_own))
 
     async def _write_back(self, file: File, offset: int, data: bytes, thread: int) -> None:
         """The kernel writes mapped pages back through any of a node's files, so they count for all of those."""
@@ -382,42 +450,51 @@ class Files:
         finally:
             sent.resolve()
 
-    async def _await_window(self, file: File) -> None:
+    async def _await_window(self, file: File | None = None) -> None:
         if self._blocked_writers or not self._window.is_open:
+            self._calls.hurry()
             self._blocked_writers.append(Future())
             await self._blocked_writers[-1]
-        if file.handle not in file.node.files:  # its process was killed in the meantime
+        if file is not None and file.handle not in file.node.files:  # its process was killed in the meantime
             raise protocol.error_of(errno.EINTR)
 
-    def _send(self, writers: list[File], data_bytes: int, name: str, *arguments: object) -> None:
+    def _send(self, writers: list[File], data_bytes: int, name: str, *arguments: object) -> Future:
         node, nbytes, sent_s = writers[0].node, data_bytes + _REQUEST_BYTES, self._calls.now
-        reply = self._calls.post(name, *arguments, nbytes=nbytes)
-        node.writes += 1
+        reply = self._order.post(node, writers[0].worker, name, *arguments, nbytes=nbytes)
         node.contents = Contents()
+        self._listings.changed(node)
         self._window.in_flight += nbytes
         for writer in writers:
             writer.last_write = writer.worker.last_request = reply
+            writer.sequence, writer.is_unpublished = writer.worker.sequence, True
 
         def confirmed() -> None:
-            node.confirmed_writes += 1
-            if reply.error is None:
-                node.update(Attributes(*reply.value), self._calls.now)
-            else:
+            if reply.error is not None:
                 fail(writers, reply.error)
             self._window.acknowledge(nbytes, self._calls.now - sent_s)
             while self._blocked_writers and self._window.is_open:
                 self._blocked_writers.popleft().resolve()
 
         reply.then(confirmed)
+        return reply
 
-    async def _confirm(self, file: File) -> None:
-        if (last_write := file.last_write) is not None:
-            try:
-                await self._calls.call("flush", file.handle)
-            except OSError as error:
-                fail([file], error)
-            if file.last_write is last_write:
-                file.last_write = None
+    async def _confirm(self, file: File, *, waits: bool, publishes: bool) -> None:
+        """Raise the error of a write through a file, if one is known.
+
+        Args:
+            publishes: Whether to wait until all hosts see its changes.
+        """
+        if file.last_write is not None:
+            file.sequence = file.worker.sequence
+            flushing = self._order.post(file.node, file.worker, "flush", file.worker.sequence, file.handle)
+            flushing.then(lambda: fail([file], flushing.error) if flushing.error else None)
+            file.last_write, file.last_flush, file.unflushed_bytes = None, flushing, 0
+        if publishes and file.is_unpublished:
+            file.is_unpublished, file.last_flush = False, self._calls.call("publish")
+        if waits and file.last_flush is not None and not file.last_flush.is_done:
+            self._calls.hurry()
+            with contextlib.suppress(OSError):  # it is in `unreported`
+                await file.last_flush
         unreported, file.unreported = file.unreported, None
         if unreported is not None:
             raise unreported

@@ -6,7 +6,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from zmesh._runtime.share.mount import fuse
-from zmesh._runtime.share.mount.callers import Callers
 from zmesh._runtime.share.mount.calls import Calls, start
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
@@ -15,10 +14,13 @@ from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
 from zmesh._runtime.share.mount.nodes import Nodes
 from zmesh._runtime.share.mount.records import Node
-from zmesh._runtime.share.protocol import ExplainedError
+from zmesh._runtime.share.protocol import LEASE_S, ExplainedError
 
 DEATH_CHECK_S = 0.25
-_ADD_NAMES = (fuse.CREATE, fuse.MKDIR, fuse.SYMLINK, fuse.LINK, fuse.RENAME)
+_PUBLISHED = frozenset(
+    (fuse.MKDIR, fuse.MKNOD, fuse.SYMLINK, fuse.LINK, fuse.RENAME, fuse.UNLINK, fuse.RMDIR, fuse.SETATTR)
+)
+_SURPRISES = (errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.EISDIR, errno.ENOTDIR)
 _EXAMINE = (fuse.GETATTR, fuse.ACCESS, fuse.STATFS)
 _GIVE_HANDLES = (fuse.OPEN, fuse.CREATE)
 
@@ -47,7 +49,6 @@ class FileSystem:
         self._nodes = nodes
         self._files = files
         self._waiting: dict[int, Request] = {}
-        self._callers = Callers()
         self._timer = 0
         self._handlers: dict[int, Handler] = {
             fuse.LOOKUP: names.lookup,
@@ -86,9 +87,6 @@ class FileSystem:
             self._waiting[request.number] = request
             start(self._serve(request))
             if request.number in self._waiting:
-                request.has_waited = True
-                self._callers.wait(request.thread, self._calls.now)
-                self._calls.caller_waits()
                 self._watch_for_deaths()
         elif opcode == fuse.FORGET:
             self._nodes.forget(request.node, *request.fields("=Q"))
@@ -110,20 +108,30 @@ class FileSystem:
             if node.refusal is not None and request.opcode not in _EXAMINE:
                 raise node.refusal.with_traceback(None)
             body = await self._handlers[request.opcode](node, request) or b""
-            self._nodes.created += request.opcode in _ADD_NAMES
+            if request.opcode in _PUBLISHED and self._files.workers.of(request.thread).is_actor:
+                await self._calls.call("publish")
         except OSError as error:
             number = error.errno or errno.EIO
             if isinstance(error, ExplainedError):
                 self._files.workers.of(request.thread).note(error)
+            if number == errno.ESTALE or (number in _SURPRISES and request.opcode != fuse.LOOKUP):
+                self._distrust(request)
         except KeyError:  # its process was killed while it waited, and the handle has been closed
             if request.number in self._waiting:
                 raise
         if self._waiting.pop(request.number, None) is not None:
             self._kernel.reply(fuse.reply(request.number, body, number))
-            if request.has_waited and self._callers.release(request.thread, request.opcode, self._calls.now):
-                self._calls.caller_released()
         elif body and request.opcode in _GIVE_HANDLES:
+            if request.opcode == fuse.CREATE:
+                node = self._nodes[struct.unpack_from("=Q", body)[0]]
             self._files.close(node, *struct.unpack("=Q8x", body[-16:]))
+
+    def _distrust(self, request: Request) -> None:
+        """The cache has misled the kernel. That tries an `open` only once more, so the next lookups must be exact."""
+        worker = self._files.workers.of(request.thread)
+        worker.outdated_s = self._calls.moment()
+        if request.opcode in (fuse.OPEN, fuse.SETATTR):
+            worker.is_exact_until_s = self._calls.now + LEASE_S
 
     def _watch_for_deaths(self) -> None:
         """Not even SIGKILL ends a wait for a reply. Other signals must not: no program expects EINTR from a disk."""

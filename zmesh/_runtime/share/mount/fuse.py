@@ -18,7 +18,7 @@ IOCTL, BATCH_FORGET = 39, 42
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_HANDLE, ATIME_NOW, MTIME_NOW = (
     1 << n for n in range(9)
 )
-DIRECT_IO, KEEP_CACHE = 1, 2  # in the reply to OPEN
+DIRECT_IO, KEEP_CACHE, NO_FLUSH = 1, 2, 32  # in the reply to OPEN
 FROM_MAPPING = 1  # in the flags of WRITE
 FOR_CALLER = 2  # in the flags of READ: the data bypasses the page cache
 IS_FLOCK = 1  # in the flags of SETLK
@@ -45,7 +45,6 @@ class Request:
     thread: int  # the ID of the calling thread, or 0
     body: bytes
     is_interrupted: bool = False  # whether that thread has received a signal
-    has_waited: bool = False
 
     def fields(self, layout: str) -> tuple[int, ...]:
         """Unpack the beginning of the body."""
@@ -77,7 +76,7 @@ def init_body(request: Request) -> bytes:
 
 
 def _attributes(of: Attributes, owner: tuple[int, int]) -> bytes:
-    inode, mode, links, size, accessed, modified, changed = of
+    inode, mode, links, size, accessed, modified, changed, _ = of
     seconds = _SECONDS.pack(inode, size, (size + 511) // 512, accessed // _NS, modified // _NS, changed // _NS)
     return seconds + _REST.pack(accessed % _NS, modified % _NS, changed % _NS, mode, links, *owner, BLOCK_BYTES)
 
@@ -88,10 +87,10 @@ def attributes_body(attributes: Attributes, owner: tuple[int, int]) -> bytes:
 
 
 def entry_body(
-    node: int, lifetime_s: int, attributes: Attributes, owner: tuple[int, int], attributes_s: int = 0
+    node: int, lifetime_s: int, attributes: Attributes, owner: tuple[int, int], attributes_ns: int = 0
 ) -> bytes:
-    """Encode `fuse_entry_out`, with the lifetimes of the name and of the attributes."""
-    return struct.pack("=Q8xQQ8x", node, lifetime_s, attributes_s) + _attributes(attributes, owner)
+    """Encode `fuse_entry_out`, with the lifetimes of the name and, below a second, of the attributes."""
+    return struct.pack("=Q8xQ12xI", node, lifetime_s, attributes_ns) + _attributes(attributes, owner)
 
 
 def open_body(handle: int, flags: int = 0) -> bytes:

@@ -22,19 +22,22 @@ class Inputs:
         task = worker.task
         if node.maker is task or _is_bytecode(node):
             return
-        if len(task.read) < FILES_MAX:
-            task.read.add(node.attributes.inode)
-        if _contains(task.changed, node):
-            await self._report(worker, node)
+        way: Node | None = node  # renaming a directory above a file replaces that too
+        while way is not None and not way.is_fixed:
+            if len(task.read) < FILES_MAX:
+                task.read.add(way.attributes.inode)
+            if task.changed and _contains(task.changed, way):
+                await self._report(worker, node)
+            way = way.parent
 
     async def changing(self, worker: Worker, node: Node, thread: int, *, empties: bool = False) -> None:
-        """Handle a write to a file, or the removal of its name.
+        """Handle a write to a file, or the removal of its name or that of a directory.
 
         Args:
             empties: Whether nothing remains of its contents.
         """
         task = worker.task
-        if node.maker is task or node.is_directory or _is_bytecode(node) or thread in worker.repeatable:
+        if node.maker is task or _is_bytecode(node) or thread in worker.repeatable:
             return
         is_open = any(file.flags & READ and file.worker is worker for file in node.files.values())
         if is_open or _contains(task.read, node):

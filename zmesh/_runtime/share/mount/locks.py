@@ -15,6 +15,7 @@ from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Calls, Future
 from zmesh._runtime.share.mount.fuse import Request
 from zmesh._runtime.share.mount.host import Kernel, Supervisor
+from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.order import Ordering
 from zmesh._runtime.share.mount.records import File, Node, Worker
 from zmesh._runtime.share.protocol import (
@@ -49,7 +50,10 @@ class _Held:
 class Locks:
     """The locks of one mount."""
 
-    def __init__(self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering) -> None:
+    def __init__(
+        self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering, listings: Listings
+    ) -> None:
+        self._listings = listings
         self._calls = calls
         self._kernel = kernel
         self._supervisor = supervisor
@@ -59,6 +63,8 @@ class Locks:
     async def getlk(self, node: Node, request: Request) -> bytes:
         """Find a record lock that conflicts with the given one."""
         handle, owner, start, last, kind = request.fields("=4QI")
+        if await node.files[handle].is_orphan(self._calls):
+            return struct.pack("=QQI4x", 0, END, UNLOCK)
         try:
             conflict = await self._calls.call("test_lock", handle, owner, kind, start, min(last + 1, END))
         except OSError as error:
@@ -97,10 +103,15 @@ class Locks:
             pause_s = min(2 * pause_s, RETRY_MAX_S)
 
     async def _set(self, node: Node, request: Request) -> None:
-        """As in NFS, taking a lock makes the file's contents current."""
+        """As in NFS, taking a lock makes the file's contents current. So it does with all that is cached."""
         handle, owner, start, last, kind, flags = request.fields("=4QI4xI")
         file, is_flock = node.files[handle], bool(flags & fuse.IS_FLOCK)
         lock = Lock(b"", owner, handle, kind, start, min(last + 1, END))
+        if await file.is_orphan(self._calls):  # it was replaced as it was opened, so only other readers can have it
+            if kind == EXCLUSIVE_LOCK:
+                raise error_of(errno.ESTALE)
+            self._listings.outdate_for(file.worker)
+            return
         file.has_locked = True
         if kind == UNLOCK:
             self._record(node, lock, is_flock=is_flock)
@@ -117,6 +128,7 @@ class Locks:
             return
         refreshing = None if node.is_ours else self._calls.call("refresh", handle)
         await locking
+        file.worker.outdated_s = max(file.worker.outdated_s, locking.asked_s)
         if handle in node.files:  # or its process was killed in the meantime
             self._record(node, lock, is_flock=is_flock)
         if refreshing is not None:
@@ -125,7 +137,7 @@ class Locks:
                 await self._announce_size(node)
 
     async def _adopt(self, node: Node, refreshing: Future) -> None:
-        node.refreshed(*await refreshing, now=self._calls.now)
+        node.refreshed(*await refreshing, asked_s=refreshing.asked_s)
         if node.paged != (contents := node.contents):
             await self._order.drop_pages(node)
             node.paged = contents
@@ -134,7 +146,8 @@ class Locks:
         """The kernel derives the position after an append from the size that it assumes. Only data can raise that."""
         offset, last_byte = node.attributes.size - 1, b"\0"  # without a reader, any byte will do
         if (reader := next((file for file in node.files.values() if file.flags & READ), None)) is not None:
-            _, block, _ = await self._calls.call("read", reader.handle, offset // BLOCK_BYTES, False)
+            reader.attach(self._calls)
+            _, block, *_ = await self._calls.call("read", reader.handle, offset // BLOCK_BYTES, False)
             last_byte = block[offset % BLOCK_BYTES :][:1]
         await self._kernel.store_pages(node.number, last_byte, offset)
         await self._order.drop_pages(node)
@@ -176,7 +189,7 @@ class Locks:
         node, held = file.node, self._held.get(file.node)
         if held is None or node.is_ours or not file.is_mappable or held.inspections >= INSPECTIONS_MAX:
             return
-        inspection = self._kernel.maps_for_writing(thread, node.attributes.inode, node.name)
+        inspection = self._kernel.maps_for_writing(thread, node.shown.inode, node.name)
         timer = self._calls.timers.set(self._calls.now + INSPECTION_S, lambda now: inspection.resolve(True))
         is_mapped = await inspection
         self._calls.timers.cancel(timer)
@@ -207,6 +220,9 @@ class Locks:
 
     async def _refresh_others(self, worker: Worker, claimed: Node) -> None:
         """Shared memory guards other files, such as a database, which the previous machine may have changed."""
+        worker.outdated_s = self._calls.moment()
+        for file in worker.files.values():
+            file.attach(self._calls)
         handles = {file.node: file.handle for file in worker.files.values() if file.node is not claimed}
         replies = {node: self._calls.call("refresh", handle) for node, handle in handles.items()}
         with self._order.holding(claimed):

@@ -1,32 +1,36 @@
 """The kernel's requests about names and attributes. Each public coroutine handles the request of that name."""
 
+import contextlib
 import errno
 import os
 import stat
 import struct
+from math import inf
+from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.mount import fuse
-from zmesh._runtime.share.mount.calls import Calls
+from zmesh._runtime.share.mount.calls import Calls, Future
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
 from zmesh._runtime.share.mount.host import Kernel
 from zmesh._runtime.share.mount.inputs import Inputs
+from zmesh._runtime.share.mount.listings import KERNEL_S, Entry, Listing, Listings
 from zmesh._runtime.share.mount.nodes import Nodes
-from zmesh._runtime.share.mount.order import Ordering
-from zmesh._runtime.share.mount.records import Node
-from zmesh._runtime.share.protocol import END, NOW, Attributes, ExplainedError, error_of, is_below, shown
+from zmesh._runtime.share.mount.order import Ordering, end_sequence
+from zmesh._runtime.share.mount.packs import Packs
+from zmesh._runtime.share.mount.records import Node, Worker
+from zmesh._runtime.share.protocol import END, NOW, RECORD, WRITE, Attributes, ExplainedError, error_of, is_below, shown
 
-# The kernel looks up the name of a file at each use, so these two lifetimes concern only open files and the directories
-# on the way to a file. Requests carry paths and inodes, so the export notices if such a directory has gone.
-ATTRIBUTES_S = 1
+# The kernel looks up the name of a file at each use, so this concerns only the directories on the way to a file.
+# Requests carry paths and inodes, so the export notices if such a directory has gone.
 DIRECTORY_NAME_S = 1
 _FOREVER_S = 1 << 30
 
 
 @dataclass(slots=True)
-class _Listing:
+class _Page:
     start: int = 0  # the position of the first entry
     entries: list[tuple[bytes, int, int]] = field(default_factory=list)
     is_last: bool = False
@@ -47,6 +51,8 @@ class Names:
         kernel: Kernel,
         *,
         nodes: Nodes,
+        listings: Listings,
+        packs: Packs,
         files: Files,
         order: Ordering,
         inputs: Inputs,
@@ -57,13 +63,15 @@ class Names:
         self._calls = calls
         self._kernel = kernel
         self._nodes = nodes
+        self._listings = listings
+        self._packs = packs
         self._files = files
         self._order = order
         self._inputs = inputs
         self._owner = owner
         self._mount_point = mount_point
         self._moved = moved
-        self._listings: dict[int, _Listing] = {}
+        self._pages: dict[int, _Page] = {}  # of the open directories, by handle
 
     async def _admit(self, request: Request, *changed: Node | None) -> int:
         """Prepare a change, which may affect the contents or names of some nodes; see `Ordering.admit`."""
@@ -72,41 +80,105 @@ class Names:
             await self._inputs.changing(worker, node, request.thread)
         return await self._order.admit(worker, self._nodes[request.node])
 
-    def _created(self, parent: Node, name: bytes, fields: list[int]) -> bytes:
-        return self._entry(self._nodes.found(parent, name, Attributes(*fields), self._calls.now, is_new=True))
+    async def _add_name(self, request: Request, parent: Node, name: bytes, operation: str, *arguments: object) -> bytes:
+        """Create a name. That may serve as a lock, so the worker then sees all earlier changes."""
+        worker = self._files.workers.of(request.thread)
+        reply = self._calls.call(operation, await self._admit(request), *arguments)
+        self._listings.outdate_for(worker)
+        node = self._nodes.found(parent, name, Attributes(*await reply), reply.asked_s, is_new=True)
+        self._listings.named(parent, name, node)
+        self._listings.touch(parent)
+        return self._entry(node)
 
     def _entry(self, node: Node) -> bytes:
-        return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.attributes, self._owner)
+        return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.shown, self._owner)
 
-    def _adopt(self, node: Node, fields: list[int]) -> None:
+    def _adopt(self, node: Node, fields: list[Any]) -> None:
         if not node.is_at(attributes := Attributes(*fields)):
             raise error_of(errno.ESTALE)  # which makes the kernel look the path up again
-        node.update(attributes, self._calls.now)
+        node.update(attributes, self._calls.answered_s)
 
     async def lookup(self, parent: Node, request: Request) -> bytes:
         """Find a name in a directory."""
-        (name,) = request.names()
+        name = request.body[:-1]
         if (node := parent.children.get(name)) is not None and node.is_fixed:
             return fuse.entry_body(node.number, _FOREVER_S, node.attributes, self._owner)
         if not parent.is_exported:
             raise _not_shared(errno.ENOENT, parent.path(name))
-        node = await self._files.look_up(parent, name, request.thread)
-        if node.is_directory or node.files or not node.attributes.inode:
+        node = await self._find(parent, name, self._files.workers.of(request.thread))
+        is_changing = node.writes != node.confirmed_writes or any(file.flags & WRITE for file in node.files.values())
+        if node.is_directory or is_changing or not node.attributes.inode:
             return self._entry(node)
+        return self._lasting_entry(node)
+
+    def _lasting_entry(self, node: Node) -> bytes:
         node.revoke = self._revoke
-        return fuse.entry_body(node.number, 0, node.attributes, self._owner, ATTRIBUTES_S)
+        return fuse.entry_body(node.number, 0, node.shown, self._owner, int(KERNEL_S * 1e9))
+
+    async def _find(self, parent: Node, name: bytes, worker: Worker) -> Node:
+        """If another directory has replaced the parent, the kernel must resolve the path again.
+
+        ESTALE asks for that, but `mkdir` and the like ignore it here. So they learn whether the new directory has the
+        name, from a node whose every use gives ESTALE.
+        """
+        try:
+            entry = await self._listings.find(parent, name, worker) or await self._look(parent, name, worker)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            attributes = Attributes(*await self._calls.call("stat", parent.path(name)))
+            return self._nodes.found(parent, name, attributes._replace(inode=0), -inf, is_new=True)
+        if entry.pending is not None and entry.node is not None:
+            if parent.children.get(name) is entry.node:
+                return self._nodes.refer(entry.node)
+            await self._settle(entry.pending)
+            return await self._find(parent, name, worker)
+        if entry.attributes is None:
+            raise (entry.error or error_of(errno.ENOENT)).with_traceback(None)
+        return self._nodes.found(parent, name, entry.attributes, entry.checked_s)
+
+    async def _look(self, parent: Node, name: bytes, worker: Worker) -> Entry:
+        """If the files of a directory are read one by one, fetch the contents in the same round trip."""
+        listing = self._listings.of(parent)
+        if listing.is_being_read and name not in parent.children and not self._listings.is_exact(worker):
+            listing.is_being_read = False
+            self._packs.fetch(parent, [name])
+        return await self._listings.look(parent, name)
+
+    async def _settle(self, reply: Future) -> None:
+        self._calls.hurry()
+        with contextlib.suppress(OSError):  # it fails the task that has made the change
+            await reply
 
     def _revoke(self, number: int) -> None:
         self._kernel.reply(fuse.drop_attributes(number))
 
     async def getattr(self, node: Node, request: Request) -> bytes:
         """Return the attributes."""
+        if node.is_exported:
+            await self._check(node, self._files.workers.of(request.thread))
+        return fuse.attributes_body(node.shown, self._owner)
+
+    async def _check(self, node: Node, worker: Worker) -> None:
+        """Make attributes current. Estimates will do for a file that was just opened, as `open` examines each."""
+        listings = self._listings
+        if node.writes != node.confirmed_writes:
+            if any(file.worker is worker and file.is_untouched for file in node.files.values()):
+                return
+        elif node.checked_s > (
+            listings.horizon(worker) if node.is_directory else listings.horizon_of_open_files(worker)
+        ):
+            return
+        if node.is_directory and (listing := await listings.current(node, worker)) and listing.attributes:
+            node.update(listing.attributes, listing.checked_s)
+            return
         if node.creation is not None:
+            self._calls.hurry()
             await node.creation
-        is_current = self._calls.now < node.checked_s + ATTRIBUTES_S and node.writes == node.confirmed_writes
-        if node.is_exported and (node.is_directory or not is_current):
+        if node.files and all([await file.is_orphan(self._calls) for file in [*node.files.values()]]):
+            node.assume(node.attributes._replace(links=0))
+        else:
             self._adopt(node, await self._calls.call("stat", _target(node)))
-        return fuse.attributes_body(node.attributes, self._owner)
 
     async def setattr(self, node: Node, request: Request) -> bytes:
         """Change the size, mode or times."""
@@ -119,20 +191,60 @@ class Names:
             fuse.SET_ATIME: NOW if valid & fuse.ATIME_NOW else max(-END, min(atime * 10**9 + atime_ns, END)),
             fuse.SET_MTIME: NOW if valid & fuse.MTIME_NOW else max(-END, min(mtime * 10**9 + mtime_ns, END)),
         }
+        worker, changes = (
+            self._files.workers.of(request.thread),
+            [values[bit] if valid & bit else None for bit in values],
+        )
+        if changes == [None] * len(changes):
+            return fuse.attributes_body(node.shown, self._owner)
         sequence = await self._admit(request, node if valid & fuse.SET_SIZE else None)
+        listing = self._listings.of(node.parent or node)
+        if not valid & fuse.SET_SIZE and listing.has_modes and self._is_private(node, worker):
+            self._adjust_late(node, worker, *changes[1:])
+            return fuse.attributes_body(node.shown, self._owner)
+        if valid & fuse.SET_HANDLE and handle in node.files:
+            node.files[handle].attach(self._calls)
         target = handle if valid & fuse.SET_HANDLE else node.place() if valid & fuse.SET_SIZE else _target(node)
-        changes = [value if valid & bit else None for bit, value in values.items()]
         attributes = Attributes(*await self._calls.call("change", sequence, target, *changes))
-        if node.is_at(attributes):  # or the path has just been given to another file, which was changed
-            node.update(attributes, self._calls.now)
+        listing.has_modes = listing.has_modes or bool(valid & fuse.SET_MODE)
+        self._files.changed(node)
+        if node.is_at(attributes):
+            node.update(attributes, self._calls.answered_s)
+        if node.is_directory or not node.is_at(attributes):  # or the path has just been given to another file
+            self._listings.outdate()
         if valid & fuse.SET_SIZE and node.twin is not None:
             node.twin.truncate(size)
-        return fuse.attributes_body(node.attributes, self._owner)
+        return fuse.attributes_body(node.shown, self._owner)
+
+    @staticmethod
+    def _is_private(node: Node, worker: Worker) -> bool:
+        """Return whether nobody else can be counting on a file yet, so that its changes need not be waited for."""
+        is_file = stat.S_ISREG(node.attributes.mode) and node.attributes.is_own
+        return is_file and node.creator is worker.task and node.is_attached and not worker.is_actor
+
+    def _post(self, node: Node, worker: Worker, name: str, *arguments: object) -> Future:
+        reply = self._order.post(node, worker, name, sequence := worker.sequence, *arguments)
+        reply.then(lambda: end_sequence(worker, sequence, node, reply.error) if reply.error else None)
+        return reply
+
+    def _adjust_late(self, node: Node, worker: Worker, mode: Any, *times: Any) -> None:
+        self._post(node, worker, "adjust", _target(node), mode, *times)
+        if mode is not None:
+            node.assume(node.attributes._replace(mode=stat.S_IFREG | stat.S_IMODE(mode)))
+        for file in node.files.values():
+            file.is_untouched = False
+        self._listings.changed(node)
 
     async def access(self, node: Node, request: Request) -> None:
-        """Check permissions."""
-        if node.is_exported:
-            await self._calls.call("access", node.place(), *request.fields("=I"))
+        """Check permissions. Those of an owner to read and search follow from the mode."""
+        (wanted,) = request.fields("=I")
+        if not node.is_exported:
+            return
+        if not wanted & os.W_OK and (node.is_directory or not wanted & os.X_OK):
+            await self._check(node, self._files.workers.of(request.thread))
+            if node.attributes.is_own and node.attributes.mode >> 6 & wanted == wanted:
+                return
+        await self._calls.call("access", node.place(), wanted)
 
     async def statfs(self, node: Node, request: Request) -> bytes:
         """Return the size and free space of the disk."""
@@ -142,7 +254,10 @@ class Names:
 
     async def readlink(self, node: Node, request: Request) -> bytes:
         """Return the target of a symbolic link. One that leaves the shared directories is followed to a stand-in."""
-        target, note, outside = await self._calls.call("readlink", node.place())
+        horizon_s = self._listings.horizon(self._files.workers.of(request.thread))
+        if node.link is None or node.link.asked_s <= horizon_s or node.link.error is not None:
+            node.link = self._calls.call("readlink", node.place())
+        target, note, outside = await node.link
         if not note:
             return _translate(target, self._moved)
         is_reading = await self._kernel.is_reading_link(request.thread)
@@ -159,38 +274,32 @@ class Names:
         """Create a symbolic link."""
         name, target = request.names()
         target = _translate(target, {here: there for there, here in self._moved.items()})
-        return self._created(
-            parent, name, await self._calls.call("symlink", await self._admit(request), parent.place(name), target)
-        )
+        return await self._add_name(request, parent, name, "symlink", parent.place(name), target)
 
     async def mkdir(self, parent: Node, request: Request) -> bytes:
         """Create a directory."""
         (mode,), (name,) = request.fields("=I"), request.names(8)
-        return self._created(
-            parent, name, await self._calls.call("mkdir", await self._admit(request), parent.place(name), mode)
-        )
+        return await self._add_name(request, parent, name, "mkdir", parent.place(name), mode)
 
     async def link(self, parent: Node, request: Request) -> bytes:
         """Create a hard link."""
         old, (name,) = self._nodes[request.fields("=Q")[0]], request.names(8)
-        fields = await self._calls.call("link", await self._admit(request), old.place(), parent.place(name))
-        if old.is_at(Attributes(*fields)):
-            old.update(Attributes(*fields), self._calls.now)
-        return self._created(parent, name, fields)
+        body = await self._add_name(request, parent, name, "link", old.place(), parent.place(name))
+        if old.is_at((new := parent.children[name]).attributes):
+            old.update(new.attributes, new.checked_s)
+        return body
 
     async def create(self, parent: Node, request: Request) -> bytes:
         """Create and open a file."""
         (flags, mode), (name,) = request.fields("=II"), request.names(16)
         node, opened = await self._files.create(parent, name, flags, mode, request)
-        return fuse.entry_body(node.number, 0, node.attributes, self._owner) + opened
+        return self._lasting_entry(node) + opened
 
     async def mknod(self, parent: Node, request: Request) -> bytes:
         """Create an empty file, a pipe or a socket."""
         (mode,), (name,) = request.fields("=I"), request.names(16)
         if not stat.S_ISREG(mode):
-            return self._created(
-                parent, name, await self._calls.call("mknod", await self._admit(request), parent.place(name), mode)
-            )
+            return await self._add_name(request, parent, name, "mknod", parent.place(name), mode)
         node, opened = await self._files.create(parent, name, os.O_WRONLY | os.O_EXCL, mode, request)
         self._files.close(node, *struct.unpack_from("=Q", opened))
         return fuse.entry_body(node.number, 0, node.attributes, self._owner)
@@ -199,23 +308,59 @@ class Names:
         """Handle UNLINK and RMDIR."""
         (name,) = request.names()
         node, worker = parent.children.get(name), self._files.workers.of(request.thread)
-        is_cleanup = node is not None and node.is_damaged and node.creator is worker.task  # of what it failed to write
-        sequence = 0 if is_cleanup else await self._admit(request, node)
-        await self._calls.call("remove", sequence, _movable(parent, name), request.opcode == fuse.RMDIR)
-        self._nodes.detach(parent, name)
+        arguments = _movable(parent, name), request.opcode == fuse.RMDIR
+        self._attach(node)
+        try:
+            await self._calls.call("remove", await self._admit(request, node), *arguments)
+        except OSError:
+            if node is None or not node.is_damaged or node.creator is not worker.task:
+                raise
+            await self._calls.call("remove", 0, *arguments)  # it is what the task has failed to write
+        self._take_name(parent, name, None)
+
+    def _attach(self, node: Node | None) -> None:
+        """Keep the open files of a node that is about to lose its name."""
+        for file in node.files.values() if node is not None else ():
+            file.attach(self._calls)
+
+    def _take_name(self, parent: Node, name: bytes, reply: Future | None) -> Node | None:
+        node = self._nodes.detach(parent, name)
+        if node is not None and (node.is_directory or node.attributes.links > 1):  # more than this name has changed
+            self._listings.outdate()
+        self._listings.named(parent, name, None, reply)
+        self._listings.touch(parent)
+        return node
 
     async def rename(self, parent: Node, request: Request) -> None:
-        """Rename a file or directory."""
+        """Rename a file or directory. That may serve as a lock, unless the task itself has created the file."""
         new_parent, (old, new) = self._nodes[request.fields("=Q")[0]], request.names(8)
-        sequence = await self._admit(request, parent.children.get(old), new_parent.children.get(new))
-        await self._calls.call("rename", sequence, _movable(parent, old), _movable(new_parent, new))
-        self._nodes.detach(new_parent, new)
-        if (node := self._nodes.detach(parent, old)) is not None:
+        node, replaced = parent.children.get(old), new_parent.children.get(new)
+        worker, listings = self._files.workers.of(request.thread), self._listings
+        sequence = await self._admit(request, node, replaced)
+        places = _movable(parent, old), _movable(new_parent, new)
+        self._attach(replaced)
+        is_certain = parent is new_parent and listings.may_write(parent, new, worker)
+        is_certain = is_certain and (replaced is None or replaced.attributes.is_own)
+        if node is not None and is_certain and self._is_private(node, worker):
+            reply: Future | None = self._post(node, worker, "replace", *places)
+            attributes = None
+        else:
+            renaming, reply = self._calls.call("rename", sequence, *places), None
+            listings.outdate_for(worker)
+            attributes = Attributes(*await renaming)
+        self._take_name(new_parent, new, reply)
+        if (node := self._take_name(parent, old, reply)) is None or (attributes and not node.is_at(attributes)):
+            listings.outdate()
+        if node is not None:
             node.parent, node.name, new_parent.children[new] = new_parent, new, node
+            if attributes and node.is_at(attributes):
+                node.update(attributes, self._calls.answered_s)
+            listings.named(new_parent, new, node, reply)
 
     async def opendir(self, node: Node, request: Request) -> bytes:
-        """Open a directory. It is listed only when it is read."""
-        if node.is_exported:
+        """Open a directory."""
+        worker = self._files.workers.of(request.thread)
+        if node.is_exported and not await self._listings.current(node, worker, at_any_cost=True):
             status = self._calls.call("stat", node.place())
             permission = self._calls.call("access", node.place(), os.R_OK)
             self._adopt(node, await status)
@@ -223,40 +368,63 @@ class Names:
         return fuse.open_body(next(self._files.handles))
 
     async def readdir(self, node: Node, request: Request) -> bytes:
-        """Return the entries from a position on."""
+        """Return the entries from a position on. A directory that is too large for the cache is listed in pages."""
         handle, position, size = request.fields("=QQI")
         if not node.is_exported:
             raise _not_shared(errno.EACCES, node.path())
-        listing = self._listings.get(handle)
-        if listing is None or not position or position < listing.start:
-            listing = self._listings[handle] = _Listing()
-        while position >= (end := listing.start + len(listing.entries)) and not listing.is_last:
-            listing.entries, listing.is_last = await self._calls.call(
+        page = self._pages.get(handle)
+        if page is None or not position or position < page.start:
+            listing = await self._listings.current(node, self._files.workers.of(request.thread), at_any_cost=True)
+            page = self._pages[handle] = await self._page_of(node, listing) if listing else _Page()
+        while position >= (end := page.start + len(page.entries)) and not page.is_last:
+            page.entries, page.is_last = await self._calls.call(
                 "entries", handle, b"" if end else node.place(), end == 0
             )
-            listing.start = end
+            page.start = end
         body = bytearray()
         for index in range(position, end):
-            record = fuse.directory_entry(*listing.entries[index - listing.start], index + 1)
+            record = fuse.directory_entry(*page.entries[index - page.start], index + 1)
             if len(body) + len(record) > size:
                 break
             body += record
         return bytes(body)
 
+    async def _page_of(self, directory: Node, listing: Listing) -> _Page:
+        records, singles = listing.records, dict(listing.singles)
+        for entry in singles.values():
+            if entry.pending is not None:
+                await self._settle(entry.pending)
+        if any(entry.is_doubtful for entry in singles.values()):
+            return _Page()
+        entries = [(name, directory.attributes.inode, stat.S_IFDIR) for name in (b".", b"..")]
+        for name, record in records.items():
+            if name not in singles:
+                inode, mode, *_ = RECORD.unpack(record)
+                entries.append((name, inode, stat.S_IFMT(mode)))
+        for name, entry in singles.items():
+            if entry.attributes is not None:
+                entries.append((name, entry.attributes.inode, stat.S_IFMT(entry.attributes.mode)))
+        return _Page(0, entries, is_last=True)
+
     async def fsyncdir(self, node: Node, request: Request) -> None:
         """Write a directory to the disk of the program's machine."""
-        await self._calls.call("fsync", node.place())
+        syncing = self._calls.call("fsync", node.place())
+        await self._calls.call("publish")
+        await syncing
 
     async def releasedir(self, node: Node, request: Request) -> None:
         """Close a directory."""
         (handle,) = request.fields("=Q")
-        if handle in self._listings and not self._listings.pop(handle).is_last:
+        if handle in self._pages and not self._pages.pop(handle).is_last:
             self._calls.notify("close", handle)
 
 
 def _target(node: Node) -> object:
     """An open file may have lost its name."""
-    return next(iter(node.files)) if node.files else node.place()
+    for file in node.files.values():
+        if file.data is None or (file.attachment is not None and file.attachment.error is None):
+            return file.handle
+    return node.place()
 
 
 def _movable(parent: Node, name: bytes) -> object:

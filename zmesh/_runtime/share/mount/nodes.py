@@ -4,7 +4,7 @@ import errno
 import itertools
 import stat
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import inf
 
 from zmesh._runtime.share.mount import fuse
@@ -25,7 +25,7 @@ class Nodes:
     """
 
     def __init__(self, roots: Iterable[bytes], mount_points: Iterable[bytes]) -> None:
-        self.created = 0  # how often this host has added a name
+        self.on_forgotten: Callable[[Node], None] = lambda node: None  # of one that still has its name
         self._numbers = itertools.count(fuse.ROOT)
         self._by_number: dict[int, Node] = {}
         self._recent_files: OrderedDict[Node, None] = OrderedDict()
@@ -60,14 +60,18 @@ class Nodes:
             node = node.children.get(name) or self._add_fixed(node, name, stat.S_IFDIR | 0o555)
         return node
 
-    def found(self, parent: Node, name: bytes, attributes: Attributes, now: float, *, is_new: bool = False) -> Node:
+    def found(self, parent: Node, name: bytes, attributes: Attributes, asked_s: float, *, is_new: bool = False) -> Node:
         """Return the node for an entry that the kernel is about to be given."""
         node = parent.children.get(name)
         if node is None or is_new or not node.is_at(attributes):
             node = self._add(parent, name, attributes)
-        node.update(attributes, now)
+        node.update(attributes, asked_s)
+        return self.refer(node)
+
+    def refer(self, node: Node) -> Node:
+        """Count the reference that the kernel is about to be given."""
         node.lookups += 1
-        if stat.S_IFMT(attributes.mode) in (stat.S_IFREG, stat.S_IFLNK):  # others may be in use without a handle
+        if stat.S_IFMT(node.attributes.mode) in (stat.S_IFREG, stat.S_IFLNK):  # others may be in use without a handle
             self._recent_files[node] = None
             self._recent_files.move_to_end(node)
             if len(self._recent_files) > FILES_MAX:
@@ -97,6 +101,7 @@ class Nodes:
             self._recent_files.pop(node, None)
             if node.parent is not None and node.parent.children.get(node.name) is node:
                 del node.parent.children[node.name]
+                self.on_forgotten(node)
 
     @staticmethod
     def detach(parent: Node, name: bytes) -> Node | None:

@@ -12,11 +12,12 @@ import contextlib
 import errno
 import itertools
 from collections.abc import Iterable
+from math import inf
 
 from zmesh._runtime.share.mount.calls import Calls, Future
 from zmesh._runtime.share.mount.host import Kernel
 from zmesh._runtime.share.mount.records import File, Node, Worker
-from zmesh._runtime.share.protocol import ExplainedError, error_of, shown
+from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, shown
 
 _TURN_S = 0.0005
 
@@ -31,7 +32,7 @@ class Ordering:
 
     def restart(self, worker: Worker) -> None:
         """Give a worker a new sequence."""
-        worker.sequence, worker.failure = next(self._sequences), None
+        worker.sequence, worker.failure, worker.is_told = next(self._sequences), None, False
 
     async def admit(self, worker: Worker, held: Node) -> int:
         """Wait until a worker's next change may be sent, and return its sequence.
@@ -45,6 +46,24 @@ class Ordering:
             raise ExplainedError(failure.errno or errno.EIO, f"{failure.note}. Later changes were refused")
         worker.changed_s = self._calls.now
         return worker.sequence
+
+    def post(self, node: Node, worker: Worker, name: str, *arguments: object, nbytes: int = 0) -> Future:
+        """Send a change of a file that nobody waits for, and whose reply is the file's attributes."""
+        reply = worker.last_request = self._calls.post(name, *arguments, nbytes=nbytes)
+        node.writes += 1
+        node.changed_s = reply.asked_s
+
+        def confirmed() -> None:
+            node.confirmed_writes += 1
+            if reply.error is None and name == "create":  # by path, so it may have found another file
+                node.assume(node.attributes._replace(inode=reply.value[0]))
+            if reply.error is None and node.is_at(attributes := Attributes(*reply.value)):
+                node.update(attributes, reply.asked_s)
+            else:
+                node.checked_s = -inf
+
+        reply.then(confirmed)
+        return reply
 
     async def write_back(self, worker: Worker, held: Node) -> None:
         """Send what a worker has changed in mapped pages, except in the files that no other machine can use now."""
@@ -97,9 +116,17 @@ def fail(files: Iterable[File], error: OSError) -> None:
     """Handle the failure of a write through some files."""
     for file in files:
         cause = (file.node.creation and file.node.creation.error) or error
-        file.unreported = error_of(number := cause.errno or errno.EIO)
-        if file.worker.failure is None:
-            note = f"A write to the shared file {shown(file.node.path())} has failed: {cause.strerror}"
-            file.worker.failure = ExplainedError(number, note, fails_task=True)
-            file.worker.note(file.worker.failure)
-            file.node.is_damaged = True
+        file.unreported = error_of(cause.errno or errno.EIO)
+        end_sequence(file.worker, file.sequence, file.node, cause)
+
+
+def end_sequence(worker: Worker, sequence: int, node: Node, cause: OSError) -> None:
+    """Handle the failure of a change that a worker has not waited for."""
+    note = f"A write to the shared file {shown(node.path())} has failed: {cause.strerror}"
+    failure = ExplainedError(cause.errno or errno.EIO, note, fails_task=True)
+    if (ticket := worker.tickets.get(sequence)) is not None:
+        ticket.failure = ticket.failure or failure
+    elif worker.failure is None:
+        worker.failure = failure
+        worker.note(failure)
+        node.is_damaged = True

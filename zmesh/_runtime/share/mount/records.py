@@ -3,9 +3,10 @@
 import stat
 from collections.abc import Callable
 from math import inf
+from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._runtime.share.mount.calls import Future
+from zmesh._runtime.share.mount.calls import Calls, Future
 from zmesh._runtime.share.mount.host import Twin
 from zmesh._runtime.share.protocol import APPEND, HASHED_BYTES_MAX, READ, WRITE, Attributes, ExplainedError
 from zmesh._runtime.share.sealing import KEY_BYTES
@@ -49,10 +50,10 @@ class Node:
     attributes: Attributes
     is_fixed: bool = False  # it carries a mount, or leads to one, so the kernel must never lose it
     is_exported: bool = True  # false above the shared directories
-    checked_s: float = -inf  # when the export last reported the attributes
-    is_being_read: bool = False  # a directory whose files are opened for reading as soon as they are looked up
-    is_being_filled: bool = False  # a directory in which this host has created a file
-    creatable: bytes = b""  # in such a directory, the name that was looked up last, if a file may get it
+    checked_s: float = -inf  # when the export was asked for the attributes
+    changed_s: float = -inf  # when this host has last changed them, which earlier requests cannot reflect
+    provisional_inode: int = 0  # what is shown of a file that was created without waiting, for as long as it is open
+    link: Future | None = None  # the latest request for the target of a symbolic link
     lookups: int = 0  # the kernel's references
     children: dict[bytes, "Node"] = field(default_factory=dict)
     files: dict[int, "File"] = field(default_factory=dict)  # by handle
@@ -61,7 +62,7 @@ class Node:
     is_outdated: bool = False  # whether the next read must ask the export for the current version
     refreshing: Future | None = None  # the latest such request
     creation: Future | None = None  # the export's reply, while it is outstanding or if it is an error
-    writes: int = 0  # how many have been sent
+    writes: int = 0  # how many changes have been sent without waiting
     confirmed_writes: int = 0
     revoke: Callable[[int], None] | None = None  # makes the kernel forget the attributes, if it may keep them
     twin: Twin | None = None
@@ -79,6 +80,16 @@ class Node:
         """Whether this is a directory."""
         return stat.S_ISDIR(self.attributes.mode)
 
+    @property
+    def is_attached(self) -> bool:
+        """Whether it still has its name, as far as this host knows."""
+        return self.parent is not None and self.parent.children.get(self.name) is self
+
+    @property
+    def shown(self) -> Attributes:
+        """The attributes that processes see."""
+        return self.attributes._replace(inode=self.provisional_inode) if self.provisional_inode else self.attributes
+
     def path(self, *below: bytes) -> bytes:
         """Return the path on the program's machine, followed by further names."""
         names, node = [*below], self
@@ -95,20 +106,26 @@ class Node:
             return path
         return [path, directory is self and not name, directory.attributes.inode]
 
-    def update(self, attributes: Attributes, now: float) -> None:
-        """Adopt what the export has reported."""
+    def update(self, attributes: Attributes, asked_s: float) -> None:
+        """Adopt what the export has reported, unless something later is known."""
+        if asked_s >= self.checked_s and asked_s >= self.changed_s:
+            self.assume(attributes)
+            self.checked_s = asked_s
+
+    def assume(self, attributes: Attributes) -> None:
+        """Replace the attributes."""
         if attributes != self.attributes:
             if attributes.stamp != self.attributes.stamp:
                 self.contents = Contents()
             if self.revoke is not None:
                 self.revoke(self.number)
                 self.revoke = None
-        self.attributes, self.checked_s = attributes, now
+            self.attributes = attributes
 
-    def refreshed(self, fields: list[int], version: bytes, *, now: float) -> None:
+    def refreshed(self, fields: list[Any], version: bytes, *, asked_s: float) -> None:
         """Adopt the export's reply about an open file."""
-        self.update(Attributes(*fields), now)
-        if not version or self.writes != self.confirmed_writes:
+        self.update(attributes := Attributes(*fields), asked_s)
+        if not version or self.writes != self.confirmed_writes or attributes.stamp != self.attributes.stamp:
             self.contents = Contents()
         elif version != self.contents.version:
             self.contents = Contents(version, self.attributes.size <= HASHED_BYTES_MAX)
@@ -120,10 +137,23 @@ class Node:
 
 
 @dataclass(slots=True, eq=False)
+class Ticket:
+    """A task that has ended before its writes were confirmed."""
+
+    last_request: Future
+    failure: ExplainedError | None = None
+
+
+@dataclass(slots=True, eq=False)
 class Worker:
     """A worker and the processes that it has started."""
 
     pid: int = 0
+    is_actor: bool = True  # others may rely on its changes before its call ends; assumed for unknown processes
+    outdated_s: float = -inf  # it sees only what the export was asked after this moment; see listings.py
+    has_looked: bool = False  # whether it has used the cache since then
+    is_exact_until_s: float = -inf  # until then, each of its lookups asks the export
+    is_told: bool = False  # whether a submission has raised `failure`
     sequence: int = 0  # of its changes; see order.py
     failure: ExplainedError | None = None  # the write that has ended this sequence
     last_request: Future | None = None  # the last one that nobody has waited for
@@ -132,6 +162,7 @@ class Worker:
     mappable: dict[int, Node] = field(default_factory=dict)  # those that may be mapped for writing
     locked_reads: set[Future] = field(default_factory=set)  # those of files that it has locked
     write_backs: list[Future] = field(default_factory=list)  # each is done once some mapped pages have been sent
+    tickets: dict[int, Ticket] = field(default_factory=dict)  # by the sequence of the task, oldest first
     errors: list[ExplainedError] = field(default_factory=list)
     task: Task = field(default_factory=Task)
     repeatable: set[int] = field(default_factory=set)  # the threads whose changes a retry may repeat
@@ -151,7 +182,14 @@ class File:
     flags: int
     worker: Worker
     contents: Contents  # of the node when it was opened
+    data: bytes | None = None  # all of `contents`, if it was opened from the cache
+    attachment: Future | None = None  # the request that has opened such a file at the export after all
     last_write: Future | None = None
+    sequence: int = 0  # of that
+    last_flush: Future | None = None
+    is_unpublished: bool = False  # whether other hosts may not see its changes yet
+    is_untouched: bool = True  # whether nothing has been written through it
+    unflushed_bytes: int = 0
     writer: int = 0  # the thread that last wrote to it other than by appending, or emptied it
     unreported: OSError | None = None  # the error of a write, until `fsync` or closing has raised it
     is_code: bool | None = None  # whether it is a program or library, once that has been checked
@@ -160,6 +198,21 @@ class File:
     position: int = 0  # the block that was read last
     ahead: int = 0
     requested: int = 0  # the last block that was requested ahead
+
+    def attach(self, calls: Calls) -> None:
+        """Open a file at the export that was opened from the cache. That fails if it has lost its name meanwhile."""
+        if self.data is not None and self.attachment is None:
+            self.attachment = calls.call("open", 0, self.handle, self.node.place(), READ, 0, self.node.attributes.inode)
+
+    async def is_orphan(self, calls: Calls) -> bool:
+        """Call `attach`, and return whether it has failed. Only `data` is then left of the file."""
+        self.attach(calls)
+        try:
+            if self.attachment is not None:
+                await self.attachment
+        except OSError:
+            return True
+        return False
 
     @property
     def is_direct(self) -> bool:

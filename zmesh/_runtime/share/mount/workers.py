@@ -13,12 +13,14 @@ import msgpack
 from zmesh._core.exit_limits import END_S, WRITES_END_S
 from zmesh._runtime.share.mount.calls import Calls
 from zmesh._runtime.share.mount.host import Kernel, Supervisor
+from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.order import Ordering
-from zmesh._runtime.share.mount.records import File, Task, Worker
+from zmesh._runtime.share.mount.records import File, Task, Ticket, Worker
 from zmesh._runtime.share.protocol import READ, shown
 from zmesh._runtime.share.settings import Status
 
 NOTE_CHARS_MAX = 1000
+TICKETS_MAX = 256  # of one worker
 SAMPLE_S = 0.05  # how often an exiting worker is examined
 RECENT_S = 1.0  # a worker that has changed something within this time counts as writing
 
@@ -30,7 +32,10 @@ class Workers:
         waiting: Returns the PIDs of those that wait for the export.
     """
 
-    def __init__(self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering) -> None:
+    def __init__(
+        self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering, listings: Listings
+    ) -> None:
+        self._listings = listings
         self.waiting: Callable[[], set[int]] = set
         self._calls = calls
         self._kernel = kernel
@@ -47,7 +52,7 @@ class Workers:
         """Register a worker that has opened the status file."""
         pid = self._pids[handle] = self._kernel.worker_of(thread)
         if pid not in self._workers:
-            self._workers[pid] = Worker(pid)
+            self._workers[pid] = Worker(pid, is_actor=False, outdated_s=self._calls.moment())
             self._order.restart(self._workers[pid])
 
     def remove(self, handle: int) -> None:
@@ -55,19 +60,32 @@ class Workers:
         pid = self._pids.pop(handle)
         if pid not in self._pids.values():
             del self._workers[pid]
+            self._calls.hurry()
 
     async def read_status(self, handle: int, offset: int, thread: int) -> bytes:
         """Do what a worker asks for."""
         worker = self._workers[self._pids[handle]]
-        if offset in (Status.CONFIRM, Status.FINISH):
-            await self._confirm(worker)
-            if offset == Status.FINISH:
+        if offset in (Status.CONFIRM, Status.FINISH, Status.HAND_OVER):
+            ticket = self._hand_over(worker) if offset == Status.HAND_OVER else 0
+            if not ticket:
+                await self._confirm(worker)
+            if offset != Status.CONFIRM:
                 worker.task.read.clear()  # nodes may still refer to it
                 worker.task.changed.clear()
                 worker.task = Task()
                 await self._find_code(worker, thread)
-            return _take_status(worker)
-        if offset == Status.BEGIN:
+            return _take_status(worker, ticket)
+        if offset in (Status.POLL, Status.AWAIT_TICKETS):
+            if offset == Status.AWAIT_TICKETS:
+                await self._await_last_request(worker)
+            return bytes(msgpack.packb(_take_confirmed(worker)))
+        if offset == Status.NEWS:
+            self._listings.outdate_for(worker)
+        elif offset == Status.SETTLE:
+            return await self._settle(worker)
+        elif offset == Status.ACTOR:
+            worker.is_actor = True
+        elif offset == Status.BEGIN:
             await self._begin_task(worker)
         elif offset == Status.REFRESH:
             await self._refresh(worker)
@@ -84,6 +102,25 @@ class Workers:
             self._report_errors(worker)
         return b""
 
+    def _hand_over(self, worker: Worker) -> int:
+        """End a task's sequence and return its number, if the task has writes outstanding but nothing else."""
+        last_request, sequence = worker.last_request, worker.sequence
+        is_plain = not (worker.errors or worker.failure or worker.write_backs or worker.locked_reads)
+        if last_request is None or last_request.is_done or not is_plain or len(worker.tickets) >= TICKETS_MAX:
+            return 0
+        if any(file.flags != READ for file in worker.files.values()):
+            return 0
+        worker.tickets[sequence] = Ticket(last_request)
+        self._order.restart(worker)
+        return sequence
+
+    async def _settle(self, worker: Worker) -> bytes:
+        await self._await_last_request(worker)
+        if worker.failure is None or worker.is_told:
+            return b""
+        worker.is_told = True
+        return bytes(msgpack.packb([worker.failure.errno, worker.failure.note[:NOTE_CHARS_MAX]]))
+
     async def _begin_task(self, worker: Worker) -> None:
         """Make a worker's mappings current. That costs a round trip only if the task uses one."""
         for node in {*worker.mappable.values()}:
@@ -96,14 +133,16 @@ class Workers:
         if unknown := [file for file in _kept_inputs(worker) if file.is_code is None]:
             libraries = await self._kernel.libraries_of(thread)
             for file in unknown:
-                file.is_code = file.node.attributes.inode in libraries
+                file.is_code = file.node.shown.inode in libraries
 
     async def _refresh(self, worker: Worker) -> None:
         """Drop the pages of those files that a worker keeps open for reading and that have changed."""
+        for file in _kept_inputs(worker):
+            file.attach(self._calls)
         handles = {file.node: file.handle for file in _kept_inputs(worker)}
         for node, reply in [(node, self._calls.call("refresh", handle)) for node, handle in handles.items()]:
             with contextlib.suppress(OSError):  # it has been closed
-                node.refreshed(*await reply, now=self._calls.now)
+                node.refreshed(*await reply, asked_s=reply.asked_s)
             if node.paged is not (contents := node.contents):
                 await self._order.drop_pages(node)
                 node.paged = contents
@@ -164,9 +203,19 @@ def _kept_inputs(worker: Worker) -> list[File]:
     return [file for file in worker.files.values() if file.flags == READ and not file.is_code]
 
 
-def _take_status(worker: Worker) -> bytes:
-    """Return whether a worker needs BEGIN and REFRESH, and (number, note, whether it fails the task) of each error."""
+def _take_status(worker: Worker, ticket: int) -> bytes:
+    """Return whether a worker needs BEGIN and REFRESH, its errors, the task's ticket, and the confirmed ones."""
     errors, worker.errors = worker.errors, []
     rows = [(error.errno, error.note[:NOTE_CHARS_MAX], error.fails_task) for error in errors]
-    status = bool(worker.mappable), bool(_kept_inputs(worker)), rows
+    status = bool(worker.mappable), bool(_kept_inputs(worker)), rows, ticket, _take_confirmed(worker)
     return bytes(msgpack.packb(status)) if any(status) else b""
+
+
+def _take_confirmed(worker: Worker) -> list[tuple[int, int | None, str]]:
+    """Return (ticket, error number or 0, note) of the tasks whose writes have ended, up to the first failure."""
+    rows: list[tuple[int, int | None, str]] = []
+    while worker.tickets and worker.tickets[sequence := next(iter(worker.tickets))].last_request.is_done:
+        if (failure := worker.tickets.pop(sequence).failure) is not None:
+            return [*rows, (sequence, failure.errno, failure.note[:NOTE_CHARS_MAX])]
+        rows.append((sequence, 0, ""))
+    return rows
