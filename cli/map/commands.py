@@ -10,6 +10,7 @@ import zmesh
 from zmesh._api import growth
 
 from .amounts import parse_seconds, parse_slots, parse_timeout
+from .arguments.inputs import until_invalid
 from .arguments.template import SLOT
 from .halt import HaltPolicy
 from .jobs.task import BatchJournal, Task
@@ -56,23 +57,24 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
             zmesh.init("local")
             submitter = Submitter(words, settings)
             submitter.select()
-    runner = Runner(
-        jobs,
-        _run_options(plan, settings, submitter, delay, timeout),
-        HaltPolicy(settings.halt),
-        submitter.submit,
-        submitter.journal,
-        log,
-        results,
-        progress,
-        submitter.exclude_dead_nodes,
-        submitter.select_again,
-        submitter,
-    )
-    submitter.warn_if_overloaded()
-    submitter.wait()
-    code = runner.run()
-    submitter.finish(has_failed=code != 0)
+    with until_invalid(jobs) as valid_jobs:
+        runner = Runner(
+            valid_jobs,
+            _run_options(plan, settings, submitter, delay, timeout),
+            HaltPolicy(settings.halt),
+            submitter.submit,
+            submitter.journal,
+            log,
+            results,
+            progress,
+            submitter.exclude_dead_nodes,
+            submitter.select_again,
+            submitter,
+        )
+        submitter.warn_if_overloaded()
+        submitter.wait()
+        code = runner.run()
+        submitter.finish(has_failed=code != 0)
     return code
 
 

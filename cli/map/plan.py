@@ -81,7 +81,6 @@ class Plan:
             append=not pipe,
             plus=settings.plus,
         )
-        self._warn_of_missing_columns()
         tag = _expand_escapes(settings.tagstring) if settings.tagstring else "{}" if settings.tag else None
         self._tag = None if tag is None else self._unquoted_template(tag)
         self._input_files = [
@@ -89,18 +88,24 @@ class Plan:
             for name in (*settings.transferfile, *([settings.replace] if settings.trc else []))
         ]
         self._output_files = [self._unquoted_template(name) for name in (*settings.returned, *settings.trc)]
+        if pipe and (settings.csv or settings.encoding):
+            raise ConfigError("--csv and --encoding apply to arguments, but --pipe and --pipepart pass on bytes")
+        if self.names:
+            self._check_columns()
         if self.template.needs_job_count and pipe:
             raise ConfigError("{##} and {0#} cannot be used with --pipe or --pipepart")
         if settings.round_robin and settings.pipe_part:
             raise ConfigError("--round-robin cannot be used with --pipepart: use --block -1 for one job per slot")
 
-    def _warn_of_missing_columns(self) -> None:
-        """Warn if the command seems to name a column that the header lacks, which would stay in it as it is."""
-        header = " ".join(self.names)
-        for name in dict.fromkeys(self.template.unexpanded):
-            if self.template.is_appended or re.search(rf"\b{re.escape(name)}\b", header, re.IGNORECASE):
-                columns = ", ".join(map(repr, self.names))
-                warn("map.unknown_column", f"{{{name}}} is not a column; check --colsep. The columns are: {columns}")
+    def _check_columns(self) -> None:
+        """Raise a ConfigError if a placeholder names a column that the header lacks."""
+        for template in (self.template, *filter(None, [self._tag]), *self._input_files, *self._output_files):
+            beyond = [str(number) for number in template.numbers if number > len(self.names) and not self._is_grouped]
+            for name in (*template.unexpanded, *beyond):
+                raise ConfigError(
+                    f"{{{name}}} is not a column; the header has {', '.join(map(repr, self.names))}. Check --colsep, "
+                    f"and add --csv if the names are in quotes. To keep braces in the command, write {{ {name}}}"
+                )
 
     def jobs(self) -> Iterator[Job]:
         """Return an iterator over the jobs."""
@@ -162,12 +167,10 @@ class Plan:
             self.width = max(self.width, len(arguments))
             text = self.template.fill(arguments, number)
             if "\0" in text:
-                warn(
-                    "map.nul_byte",
-                    "a command cannot contain a NUL byte, so it was replaced by \\0; use -0 for NUL-delimited input",
+                raise ConfigError(
+                    f"the arguments of job {number} contain a NUL byte; use -0 for NUL-delimited input, or "
+                    "--encoding utf-16"
                 )
-                arguments = [argument.replace("\0", "\\0") for argument in arguments]
-                text = self.template.fill(arguments, number)
             if self._completed is not None and any(map(self._completed.take, self._as_logged(text))):
                 continue
             task = self._with_files(Task(text), arguments, number)
@@ -223,7 +226,7 @@ class Plan:
         files = {name: copy_of(name) for name in names if os.path.isfile(name)}
         for name in names:
             if name not in files:
-                warn("map.missing_input", f"job {number} runs without {name}, which is not a file on this host")
+                raise ConfigError(f"job {number} needs {name} for --transferfile or --trc, but that is not a file")
         outputs = _file_names(self._output_files, arguments, number)
         folders = tuple(filter(os.path.isdir, {*map(os.path.dirname, outputs)}))
         cleanup = self._settings.cleanup or bool(self._settings.trc)
@@ -389,13 +392,19 @@ def _other_blocks(difference: str) -> ConfigError:
 
 def read_inputs(sources: Sequence[Source], settings: Settings, on_idle: Callable[[], bool] = lambda: False) -> Inputs:
     """Read the input records, split according to flags such as --delimiter, --colsep and --header."""
-    delimiter = "\0" if settings.null else _expand_escapes(settings.delimiter) if settings.delimiter else "\n"
+    delimiter = "\0" if settings.null else _expand_escapes(settings.delimiter) if settings.delimiter else None
     columns = "\t" if settings.colsep is None and settings.header is not None else settings.colsep
+    if settings.csv:
+        columns = _expand_escapes(settings.colsep or ",")
+        if len(columns) != 1 or columns in '"\r\n' or delimiter is not None:
+            raise ConfigError("--csv needs a single character in --colsep, and cannot be used with -0 or --delimiter")
     is_python = settings.py is not None or settings.call is not None
     options = ReadOptions(
-        delimiter=os.fsencode(delimiter),
+        delimiter=None if delimiter is None else os.fsencode(delimiter),
         columns=columns,
-        trim=settings.trim or ("n" if settings.colsep is None else "lr"),
+        is_csv=settings.csv,
+        encoding=settings.encoding,
+        trim=settings.trim or ("n" if settings.colsep is None or settings.csv else "lr"),
         header=settings.header is not None,
         linked=settings.link,
         skip_empty=settings.no_run_if_empty or (is_python and (settings.json or settings.header is not None)),

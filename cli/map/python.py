@@ -1,9 +1,7 @@
 """--py and --call: evaluates Python for each input line, in long-lived workers.
 
-Shell commands receive their input bytes unchanged, but --py and --call decode the input as text. All line endings are
-accepted, and a byte order mark is removed. A file name is not transcoded if -0 is given, or if the file exists only
-under the undecoded name. --json and --header skip empty lines. A line with more fields than the header causes a
-warning.
+Unlike a shell command, Python gets only valid text, except with -0 or for the name of an existing file. All line
+endings are accepted. --json and --header skip empty lines.
 """
 
 import ast
@@ -20,13 +18,12 @@ from typing import Any
 
 import zmesh
 from zmesh._api import growth, shares
-from zmesh._base.log import warn
 from zmesh._options.archives import files_of
 from zmesh._options.ignore_files import Exclusions
 from zmesh.exceptions import ConfigError
 
 from .amounts import cpus_per_job, parse_slots
-from .arguments.inputs import Inputs, Record, split_command_line
+from .arguments.inputs import Inputs, Record, split_command_line, until_invalid
 from .halt import FAILED_MAX
 from .jobs.lines import NAMES, Expression, wrap_function
 from .plan import read_inputs, shuffled
@@ -114,17 +111,19 @@ def run(
         batch: The number of inputs per call, or None to pass them one by one.
         concurrency: The number of concurrent tasks. If None, one task runs per CPU and a few more are queued.
     """
-    values: Iterator[Any] = (_value(record, inputs.names) for record in _checked_records(inputs))
+    values: Iterator[Any] = (_value(record, inputs.names) for record in inputs.records)
     items = iter(lambda: list(itertools.islice(values, batch)), []) if batch else values
     failed, is_terminal = 0, os.isatty(1)
+    apply = zmesh.map if keep_order else zmesh.map_unordered
     try:
-        for text, error in (zmesh.map if keep_order else zmesh.map_unordered)(function, items, buffersize=concurrency):
-            out.write(_encode(text))
-            if is_terminal:
-                out.flush()
-            if error:
-                failed += 1
-                print(f"zmesh: {error}", file=sys.stderr)
+        with until_invalid(items) as valid_items:
+            for text, error in apply(function, valid_items, buffersize=concurrency):
+                out.write(_encode(text))
+                if is_terminal:
+                    out.flush()
+                if error:
+                    failed += 1
+                    print(f"zmesh: {error}", file=sys.stderr)
     finally:
         out.flush()
     return min(FAILED_MAX, failed)
@@ -135,22 +134,6 @@ def _encode(text: str) -> bytes:
         return text.encode(errors="surrogateescape")
     except UnicodeEncodeError:  # parsed JSON may contain a lone surrogate that "surrogateescape" cannot encode
         return text.encode(errors="surrogatepass")
-
-
-def _checked_records(inputs: Inputs) -> Iterator[Record]:
-    """Yield the records, and warn about the first record that has more fields than the header."""
-    for record in inputs.records:
-        is_too_long = inputs.names and any(record[len(inputs.names) :])
-        if is_too_long:
-            warn(
-                "map.extra_fields",
-                f"{record!r} has more fields than the header; extra fields are dropped. --colsep also splits "
-                "inside quotes: read quoted CSV with zmesh.data.read_csv",
-            )
-        yield record
-        if is_too_long:
-            break
-    yield from inputs.records
 
 
 def _value(record: Record, names: list[str]) -> Any:

@@ -8,9 +8,6 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from zmesh._base.log import warn
-from zmesh._base.spreadsheets import escape_formula
-
 from .arguments.template import Template
 from .jobs.files import errors_with_path
 from .jobs.task import Data, parts
@@ -18,8 +15,6 @@ from .reporting.joblog import HEADER, Entry, closing_on_error
 
 NAME_BYTES_MAX = 255
 _SPACE = re.compile(r"\s")
-_FLAG = re.compile(r"-[\w .,=-]*")  # such a cell cannot call a function
-_NUMBER = re.compile(r"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|inf|nan)", re.IGNORECASE)
 _NAME_ESCAPES = str.maketrans({"/": "\\_", "\\": "\\\\", "\t": "\\t", "\0": "\\0"})
 
 
@@ -121,18 +116,11 @@ class TableResults:
 
     def _write(self, fields: Sequence[str]) -> None:
         """Write a row. Fields that contain whitespace are quoted too, as GNU parallel does."""
-        cells = [_as_text(field) for field in fields]
-        if cells != list(fields):
-            warn(
-                "map.escaped_cells",
-                f"in {self._file.name}, cells that a spreadsheet would run as formulas get a leading "
-                "apostrophe; use --results FILE.json to keep them unchanged",
-            )
         quoted = (
             '"' + text.replace('"', '""') + '"'
             if self._separator in text or '"' in text or _SPACE.search(text)
             else text
-            for text in cells
+            for text in fields
         )
         self._file.write(self._separator.join(quoted) + "\n")
 
@@ -153,12 +141,6 @@ class JsonResults:
         )
         with closing_on_error(self._file):
             print(json.dumps(row), file=self._file, flush=True)
-
-
-def _as_text(cell: str) -> str:
-    """Keep a spreadsheet from running a cell as a formula. Numbers and flags such as -O2 stay as they are."""
-    escaped = escape_formula(cell)
-    return cell if escaped == cell or _FLAG.fullmatch(cell) or all(map(_NUMBER.fullmatch, cell.split())) else escaped
 
 
 def _decoded(*outputs: Data) -> list[str]:

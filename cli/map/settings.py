@@ -84,6 +84,15 @@ class Settings:
         metavar="REGEX",
         help="Split each line at REGEX into the columns {1}, {2} and so on, e.g. '\\t'.",
     )
+    csv: bool = flag(
+        INPUT, "--csv", help="Read CSV, whose cells may be in quotes. The separator is a comma, or the character in -C."
+    )
+    encoding: str | None = flag(
+        INPUT,
+        "--encoding",
+        metavar="NAME",
+        help="Convert the arguments in files from this encoding to UTF-8, e.g. cp1252 or utf-16.",
+    )
     trim: str | None = flag(
         INPUT,
         "--trim",
@@ -353,6 +362,8 @@ WITH_PYTHON = (
     "null",
     "delimiter",
     "colsep",
+    "csv",
+    "encoding",
     "trim",
     "header",
     "link",

@@ -57,50 +57,32 @@ def test_items_do_not_depend_on_the_chunks(delimiter):
 
 
 @pytest.mark.parametrize(
-    ("words", "given", "output", "warning"),
+    ("words", "given", "output"),
     [
-        (["echo"], b"a\r\nb\r\n", b"echo 'a\r'\necho 'b\r'\n", b"CR LF"),
-        (["-d", "\\r\\n", "echo"], b"a\r\n", b"echo a\n", b""),
-        (["-C,", "--header", ":", "echo {id}"], b"\xef\xbb\xbfid,n\r\n1,2\r\n", b"echo 1\n", b""),
-        (["--col-sep", ",", "--header", ":", "echo {a} {b}"], b"a, b\n1,2\n", b"echo 1 {b}\n", b"{b} is not a column"),
-        (["-C,", "--header", ":", "echo {a}"], b"a;b\n1\n", b"echo {a} 1\n", b"{a} is not a column"),
-        (["--header", ":", "echo {a}"], b"Title\n1\n", b"echo {a} 1\n", b"'Title'"),
-        (["--header", ":", "--linebuffer", "--group", "--no-notice", "awk {print} ${b} {b}"], b"b\n1\n", None, b""),
+        (["echo"], b"a\r\nb\r\n", b"echo a\necho b\n"),
+        (["-d", "\\r\\n", "echo"], b"a\r\n", b"echo a\n"),
+        (["-C,", "--header", ":", "echo {id}"], b"\xef\xbb\xbfid,n\r\n1,2\r\n", b"echo 1\n"),
+        (["--col-sep", ",", "--header", ":", "echo {a} {b}"], b"a, b\n1,2\n", b"echo 1 2\n"),
+        (["--header", ":", "--linebuffer", "--group", "--no-notice", "echo ${b} {b}"], b"b\n1\n", b"echo $1 1\n"),
     ],
 )
-@pytest.mark.expects_warnings("map.line_endings", "map.unknown_column")
-def test_saved_lists_work_or_cause_a_warning(words, given, output, warning):
+def test_saved_lists_work(words, given, output):
     done = run("--dry-run", *words, given=given)
-    assert (done.returncode, done.stdout) == (0, output or done.stdout)
-    assert warning in done.stderr
-    assert done.stderr.count(b"\n") == bool(warning)
+    assert (done.returncode, done.stdout, done.stderr) == (0, output, b"")
 
 
-@pytest.mark.expects_warnings("map.escaped_cells")
-def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path, caplog):
+def test_table_of_results_has_aligned_columns_and_unchanged_cells(tmp_path):
     path = str(tmp_path / "results.csv")
     for mode, rows in (("w", [["=1+1", "-1.5"], ["a"]]), ("a", [[], ["a", "b"]])):
         results = TableResults(path, [], mode)
         for arguments in rows:
             results.add(Entry(1, ":", 0.0, 0.0, 0, 0, -1, 0, "@x"), arguments, b"-1\n-2\n", b"+cmd|x")
         results._file.close()
-        assert caplog.text.count("FILE.json") == 1
     with open(path, newline="") as file:
         rows = list(csv.DictReader(file))
-    assert [(row["V1"], row["V2"]) for row in rows] == [("'=1+1", "-1.5"), ("a", ""), ("", ""), ("a", "b")]
+    assert [(row["V1"], row["V2"]) for row in rows] == [("=1+1", "-1.5"), ("a", ""), ("", ""), ("a", "b")]
     cells = {(row["Exitval"], row["Command"], row["Stdout"], row["Stderr"]) for row in rows}
-    assert cells == {("-1", "'@x", "-1\n-2\n", "'+cmd|x")}
-
-
-@pytest.mark.expects_warnings("map.escaped_cells")
-def test_only_cells_that_cannot_call_a_function_are_unchanged(tmp_path):
-    plain = ["-O2", "--fast", "-0.5,1.2", "-3 dB", "--max_depth=3 -x", "--"]
-    formulas = ["-SUM(A1)", "-1+1", "-cmd|x", "-a!b", "=A1", "+a", "@a", " -a", "-a\t=b", "-a\n=b", "-a;=b"]
-    results = TableResults(str(tmp_path / "results.csv"), [], "w")
-    results.add(Entry(1, ":", 0.0, 0.0, 0, 0, 0, 0, "x"), plain + formulas, b"", b"")
-    results._file.close()
-    with open(tmp_path / "results.csv", newline="") as file:
-        assert list(csv.reader(file))[1][9:-2] == plain + [f"'{cell}" for cell in formulas]
+    assert cells == {("-1", "@x", "-1\n-2\n", "+cmd|x")}
 
 
 def test_every_row_of_results_ends_with_the_outputs(tmp_path, capsys):

@@ -640,13 +640,10 @@ def test_retries_stop_when_all_selected_hosts_are_dead(other: int, tmp_path: Pat
     assert "job 2: " in result.stderr
 
 
-@pytest.mark.expects_warnings("map.missing_input")
-def test_a_missing_transfer_file_is_reported(tmp_path: Path) -> None:
+def test_a_missing_transfer_file_is_an_error(tmp_path: Path) -> None:
     result = zmesh("map", "--transferfile", "{}", "echo", ":::", "absent", cwd=tmp_path)
-    assert (result.stdout, result.stderr) == (
-        "absent\n",
-        "zmesh: job 1 runs without absent, which is not a file on this host [zmesh.map.missing_input]\n",
-    )
+    assert (result.stdout, result.returncode != 0) == ("", True)
+    assert "job 1 needs absent" in result.stderr
 
 
 def test_jobs_get_slot_numbers_from_one_to_the_job_limit() -> None:

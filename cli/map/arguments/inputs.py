@@ -1,30 +1,22 @@
 """Reads arguments from standard input, files and the command line, and combines sources as GNU parallel does."""
 
+import codecs
 import contextlib
+import io
 import itertools
 import os
 import re
 import select
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._base.log import warn
-from zmesh._base.text import Decoder, detect_encoding, iter_lines
+from zmesh._base.plural import plural
 from zmesh.exceptions import ConfigError
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
 READ_BYTES = 1 << 16
-# Matches the first bytes of a gzip, bzip2, xz, zstd, lz4 or zip file.
-COMPRESSED = (
-    b"\x1f\x8b\x08",  # gzip
-    *(b"BZh%d1AY&SY" % level for level in range(1, 10)),
-    b"\xfd7zXZ\0",
-    b"\x28\xb5\x2f\xfd",  # Zstandard
-    b"\x04\x22\x4d\x18",  # LZ4
-    b"PK\x03\x04",  # zip
-)
 BOM = "\ufeff"
 BLANKS = " \t\n\v\f\r"
 TRIMMED: dict[str, Callable[[str], str]] = {  # the trimming function for each value of --trim
@@ -35,6 +27,7 @@ TRIMMED: dict[str, Callable[[str], str]] = {  # the trimming function for each v
 }
 
 Record = list[str]
+T = TypeVar("T")
 
 
 @dataclass(slots=True, frozen=True)
@@ -51,13 +44,15 @@ class Source:
 class ReadOptions:
     """Settings that determine how input is split into arguments."""
 
-    delimiter: bytes = b"\n"
+    delimiter: bytes | None = None  # None for lines
     columns: str | None = None  # a regular expression that separates the columns of a line
+    is_csv: bool = False  # `columns` is then a single character
+    encoding: str | None = None
     trim: str = "n"  # a key of TRIMMED, or "n" to keep the whitespace around an argument
     header: bool = False  # whether the first record of each source holds the column names
     linked: bool = False  # whether to zip all sources, repeating the shorter ones
     skip_empty: bool = False
-    decoded: bool = False  # decode files as text, for --py and --call; shell commands get the raw bytes
+    decoded: bool = False  # files must be text, for --py and --call; shell commands may get any bytes
     on_idle: Callable[[], bool] = lambda: False  # called repeatedly while no input is ready, until it returns False
 
 
@@ -67,6 +62,22 @@ class Inputs:
 
     records: Iterator[Record]
     names: list[str] = field(default_factory=list)
+
+
+@contextlib.contextmanager
+def until_invalid(items: Iterator[T]) -> Iterator[Iterator[T]]:
+    """End the input at an error, and raise that after the block, so that the jobs which have started can finish."""
+    errors: list[ConfigError] = []
+
+    def valid_items() -> Iterator[T]:
+        try:
+            yield from items
+        except ConfigError as error:
+            errors.append(error)
+
+    yield valid_items()
+    if errors:
+        raise errors[0]
 
 
 def split_command_line(words: Sequence[str]) -> tuple[list[str], list[Source]]:
@@ -94,8 +105,8 @@ def read(sources: Sequence[Source], options: ReadOptions) -> Inputs:
     """Return the arguments from all sources, or from standard input if no source is given."""
     streams = [_records(source, options) for source in sources or [Source(file="-")]]
     names: list[str] = []
-    if options.header:  # as in GNU parallel, names are not trimmed; only Windows line endings are removed
-        names = [name.rstrip("\r").removeprefix(BOM) for stream in streams for name in next(stream, [])]
+    if options.header:
+        names = [name.strip(BLANKS).removeprefix(BOM) for stream in streams for name in next(stream, [])]
     if trim := TRIMMED.get(options.trim):
         streams = [(list(map(trim, record)) for record in stream) for stream in streams]
     if len(streams) == 1:
@@ -155,24 +166,76 @@ def _zip_cycling(streams: list[Iterator[Record]]) -> Iterator[Record]:
 
 def _records(source: Source, options: ReadOptions) -> Iterator[Record]:
     texts: Iterable[str] = source.words if source.file is None else _arguments(source.file, options)
-    if options.skip_empty:
-        texts = (text for text in texts if text.strip(BLANKS))
+    name = {None: "the command line", "-": "standard input"}.get(source.file) or str(source.file)
     if options.columns is None:
-        return ([text] for text in texts)
+        return ([text] for text in texts if not options.skip_empty or text.strip(BLANKS))
+    split = _csv_rows if options.is_csv else _split_rows
+    rows = split(texts, options.columns, name)
+    if options.skip_empty:
+        rows = ((line, row) for line, row in rows if len(row) > 1 or row[0].strip(BLANKS))
+    return _matching_header(rows, name, options) if options.header else (row for _, row in rows)
+
+
+def _csv_rows(lines: Iterable[str], separator: str, name: str) -> Iterator[tuple[int, Record]]:
+    """Yield each row with the number of its last line."""
+    import csv
+
+    csv.field_size_limit(sys.maxsize)
+    reader = csv.reader((f"{line}\n" for line in lines), delimiter=separator, skipinitialspace=True, strict=True)
+    try:
+        for row in reader:
+            if row:
+                yield reader.line_num, row
+    except csv.Error as error:
+        raise ConfigError(f"{name}, line {reader.line_num}: invalid CSV: {error}; check the quotes") from None
+
+
+def _matching_header(rows: Iterator[tuple[int, Record]], name: str, options: ReadOptions) -> Iterator[Record]:
+    """Yield the header, and then rows of its width. Blank lines and empty cells at the end of a row are dropped."""
+    width = 0
+    for line, row in rows:
+        width = width or len(row)
+        if len(row) == 1 < width and not row[0].strip(BLANKS):
+            continue
+        if len(row) < width or any(cell.strip(BLANKS) for cell in row[width:]):
+            columns = plural(len(row), "column")
+            advice = "check --colsep" if options.is_csv else "check --colsep, and add --csv if cells are in quotes"
+            raise ConfigError(f"{name}, line {line} has {columns}, but the header has {width}; {advice}")
+        yield row[:width]
+
+
+def _split_rows(lines: Iterable[str], pattern: str, name: str) -> Iterator[tuple[int, Record]]:
+    """Yield the number and the columns of each line."""
+    separator = _compile_separator(pattern)
+    for number, line in enumerate(lines, 1):
+        row = separator.split(line)
+        if pattern in (",", ";") and '"' in line and any(map(_opens_quote, row)):
+            raise ConfigError(
+                f"{name}, line {number}: --colsep would split a cell in quotes; add --csv, or write "
+                f"--colsep '[{pattern}]' to split it all the same"
+            )
+        yield number, row
+
+
+def _opens_quote(cell: str) -> bool:
+    return cell.lstrip(BLANKS).startswith('"') and cell.count('"') % 2 == 1
+
+
+def _compile_separator(pattern: str) -> re.Pattern[str]:
     # `re` would misread a POSIX class such as [:space:].
-    if re.search(r"\[:[a-z]+:\]", options.columns):
+    if re.search(r"\[:[a-z]+:\]", pattern):
         raise ConfigError(
-            f"--colsep {options.columns}: Python's regular expressions do not support [:classes:]; use \\s, \\d or \\w"
+            f"--colsep {pattern}: Python's regular expressions do not support [:classes:]; use \\s, \\d or \\w"
         )
     try:
-        separator = re.compile(options.columns)
+        separator = re.compile(pattern)
     except re.error as error:
         raise ConfigError(
-            f"--colsep {options.columns} is not a valid regular expression: {error}; write \\( for a literal ("
+            f"--colsep {pattern} is not a valid regular expression: {error}; write \\( for a literal ("
         ) from None
     if separator.fullmatch(""):  # as in Perl, an empty match at the start produces no empty first column
-        separator = re.compile(rf"(?:{options.columns})(?<!\A)")
-    return (separator.split(text) for text in texts)
+        separator = re.compile(rf"(?:{pattern})(?<!\A)")
+    return separator
 
 
 def _arguments(name: str, options: ReadOptions) -> Iterator[str]:
@@ -193,61 +256,42 @@ def _arguments(name: str, options: ReadOptions) -> Iterator[str]:
 def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
     """Yield the delimited items of a file."""
     chunks = _chunks(file, options)
-    if not options.decoded or b"\0" in options.delimiter:
-        items = _split(chunks, options.delimiter)
-        for number, item in enumerate(itertools.islice(items, 1 + options.header)):
-            if number == options.header and options.delimiter == b"\n":
-                _warn_of_windows_text(item, name, options)
-            yield item
-        yield from items
-        return
-    head = next(chunks, b"")
-    if head.startswith(COMPRESSED):
-        raise ConfigError(f"{name} is compressed: decompress it first, as in `zcat FILE | zmesh map ...`")
-    chunks = itertools.chain([head] if head else [], chunks)
+    if options.encoding is not None:
+        chunks = _as_utf8(chunks, name, options.encoding)
+    if options.delimiter is None and (options.decoded or options.is_csv):
+        chunks = _with_line_feeds(chunks)
+    drops_cr = False
+    for number, text in enumerate(_split(chunks, options.delimiter or b"\n"), 1):
+        item = text
+        if number == 1 and (options.delimiter is None or options.decoded):
+            item = item.removeprefix(BOM)
+            drops_cr = options.delimiter is None and item.endswith("\r")
+        if options.decoded and options.delimiter != b"\0":
+            _check_text(item, f"{name}, line {number}")
+        yield item.removesuffix("\r") if drops_cr else item
+
+
+def _check_text(item: str, place: str) -> None:
+    """Raise a ConfigError unless an item is UTF-8, or the name of a file, which `find` may print in any encoding."""
+    is_valid = "\0" not in item and (item.isascii() or not re.search("[\udc80-\udcff]", item))
+    if not (is_valid or os.path.lexists(item)):
+        raise ConfigError(f"{place}: the text is not valid UTF-8; pass --encoding, or decompress the input first")
+
+
+def _as_utf8(chunks: Iterator[bytes], name: str, encoding: str) -> Iterator[bytes]:
     try:
-        if options.delimiter == b"\n":
-            yield from map(_as_file_name, iter_lines(chunks, name))
-        else:
-            yield from _split(_as_utf8(chunks, name), options.delimiter)
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"cannot read arguments: {error}") from None
+        for text in codecs.iterdecode(chunks, encoding):
+            yield text.encode()
+    except (LookupError, UnicodeError) as error:
+        raise ConfigError(f"cannot read {name} with --encoding {encoding}: {error}") from None
 
 
-def _warn_of_windows_text(first: str, name: str, options: ReadOptions) -> None:
-    if first.endswith("\r") and "r" not in options.trim:
-        warn("map.line_endings", f"the lines of {name} end in CR LF, so the arguments end in CR: add -d '\\r\\n'")
-    if first.startswith(BOM):
-        warn("map.byte_order_mark", f"{name} begins with a byte order mark, which becomes part of the first argument")
-
-
-def _as_file_name(line: str) -> str:
-    """Undo the decoding of a line if its original bytes name an existing file and the decoded text does not.
-
-    `find` prints file names in any encoding, and transcoding such a name would make the file impossible to open. The
-    original bytes are converted to a string with `os.fsdecode`.
-    """
-    if not line.isascii():
-        with contextlib.suppress(UnicodeEncodeError):
-            raw = line.encode("cp1252")
-            if os.path.lexists(raw) and not os.path.lexists(line):
-                return os.fsdecode(raw)
-    return line
-
-
-def _as_utf8(chunks: Iterator[bytes], name: str) -> Iterator[bytes]:
-    """Transcode a stream to UTF-8 if its first bytes identify an encoding.
-
-    Other streams are left unchanged, because with a custom delimiter they cannot be decoded line by line.
-    """
-    head = next(chunks, b"")
-    chunks = itertools.chain([head], chunks)
-    if encoding := detect_encoding(head):
-        decoder = Decoder(name, encoding)
-        yield from (decoder.decode(chunk).encode() for chunk in chunks)
-        yield decoder.decode(b"", final=True).encode()
-    else:
-        yield from chunks
+def _with_line_feeds(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Replace CR LF and CR by LF."""
+    newlines = io.IncrementalNewlineDecoder(None, translate=True)
+    for chunk in chunks:
+        yield newlines.decode(chunk.decode("latin-1")).encode("latin-1")
+    yield newlines.decode("", final=True).encode("latin-1")
 
 
 def _chunks(file: Any, options: ReadOptions) -> Iterator[bytes]:
