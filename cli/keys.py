@@ -6,8 +6,7 @@ from typing import BinaryIO
 import click
 
 from zmesh import keys
-from zmesh._base.text import decode
-from zmesh.exceptions import ConfigError
+from zmesh._base.text import decode_settings
 
 _FILE = click.option("--key-file", metavar="FILE", help="Keyring file. Default: the path printed by `zmesh key path`.")
 _WARNING = "zmesh: this key grants shell access to every node of the mesh: treat it like a password"
@@ -64,10 +63,7 @@ def import_command(key_file: str | None, force: bool, file: BinaryIO) -> None:
     name = getattr(file, "name", "<stdin>")
     if name == "<stdin>" and sys.stdin.isatty():
         click.echo("paste the key, then press Ctrl-D", err=True)
-    try:
-        text = decode(file.read(), name, warn=lambda _: None)  # a key is ASCII: anything else is rejected below
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"this is not a key: {error.reason}") from None
+    text = decode_settings(file.read(), name)
     taken = keys.import_text(text, key_file, force=force)
     click.echo(f"key {taken.ids[0]} is in {taken.path}")
 

@@ -34,7 +34,7 @@ def apply_command(name: str, file: BinaryIO) -> None:
 
     try:
         settings = tomllib.loads(decode_settings(file.read(), file.name))
-    except ValueError as error:
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{file.name} is not valid TOML: {error}") from None
     made = pools.apply(settings, name)
     click.echo(f"pool {made['name']}: {made['min']} to {made['max']} hosts")

@@ -23,7 +23,7 @@ def parse_file(path: str) -> Any:
     """
     try:
         text = read_settings(path)
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         raise ConfigError(f"cannot read {path}: {error}") from None
     try:
         config = _parse_json(path, text) if path.lower().endswith(".json") else _parse_yaml(path, text)

@@ -56,7 +56,6 @@ GUIDES = {
 
 WARNINGS = {
     "docs/libraries/data.md": ["data.skipped_rows"],  # it shows a corrupt file
-    "docs/libraries/data-files.md": ["data.title"],  # it shows a title that is detected
     "docs/libraries/train.md": ["train.restart"],  # it shows a failure
 }
 

@@ -99,6 +99,7 @@ RENAMED = {
     "zmesh._runtime.values.by_value:_make_class": "zmesh._runtime.values.classes:make_class",
     "zmesh._runtime.values.by_value:_make_lazy": "zmesh._runtime.values.reducers:make_cached_property",
     "zmesh._runtime.values.by_value:_open_temporary": "zmesh._runtime.values.reducers:open_temporary",
+    "zmesh.data._engine.execution.report:SourceWarnings": "zmesh.data._engine.operators.stored_plans:SourceWarnings",
     "zmesh.data._engine.operators.exchange:finish_aggregates": (
         "zmesh.data._engine.operators.stored_plans:finish_aggregates"
     ),

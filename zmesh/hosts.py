@@ -69,7 +69,7 @@ def parse(text: str) -> list[str]:
     if (os.path.exists(path) and not os.path.isdir(path)) or _FILE_NAME.fullmatch(text):
         try:
             names = re.split(r"[,\n]", re.sub(r"#.*", "", read_settings(path)))
-        except (OSError, UnicodeDecodeError) as error:
+        except OSError as error:
             raise ConfigError(f"cannot read the hosts file {text}: {error}") from None
     found = [name.strip() for name in names if name.strip()]
     wrong = next((name for name in found if not _HOST.fullmatch(name)), None)

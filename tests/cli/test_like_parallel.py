@@ -286,7 +286,6 @@ def dry_run(words: list[str], text: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(("line", "text"), COMMANDS)
-@pytest.mark.expects_warnings("map.line_endings", "map.nul_byte", "map.unknown_column")
 def test_generated_commands_match_gnu_parallel(workdir: Path, line: str, text: bytes) -> None:
     words = ["-k", "--dry-run", *words_of(line)]
     expected, _ = gnu(words, text)

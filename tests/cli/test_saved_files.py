@@ -1,4 +1,4 @@
-"""Commands read their input files correctly with any encoding, byte order mark and line endings."""
+"""Commands read their input files correctly with any byte order mark and line endings."""
 
 import gzip
 import os
@@ -9,15 +9,14 @@ import types
 import pytest
 from click.testing import CliRunner
 
-from tests.saved_as import WAYS, saved_in_every_way
+from tests.saved_as import WAYS, saved_in_every_way, saved_in_other_encodings
 from zmesh import hosts, keys, pools
 from zmesh.exceptions import ConfigError
 from zmesh_cli import keys as key_commands
 from zmesh_cli import pools as pool_commands
 from zmesh_cli import serve
 from zmesh_cli.dashboard import _token
-from zmesh_cli.map import python
-from zmesh_cli.map.arguments.inputs import Inputs, ReadOptions, Source, read
+from zmesh_cli.map.arguments.inputs import ReadOptions, Source, read
 from zmesh_cli.map.jobs import lines
 from zmesh_cli.map.python import _local_modules
 
@@ -32,8 +31,7 @@ def saved(tmp_path):
 
 
 @saved_in_every_way
-@pytest.mark.expects_warnings("text.encoding")
-def test_hosts_files_are_read_in_common_text_encodings(saved, encode):
+def test_hosts_files_are_read_however_they_were_saved(saved, encode):
     assert hosts.parse(saved(encode("ann # Büro, oben\n\n bob, me@cy,\n"))) == ["ann", "bob", "me@cy"]
 
 
@@ -48,8 +46,7 @@ def test_a_host_may_be_an_ssh_url():
 
 
 @saved_in_every_way
-@pytest.mark.expects_warnings("text.encoding")
-def test_pool_files_are_read_in_common_text_encodings(saved, encode, monkeypatch):
+def test_pool_files_are_read_however_they_were_saved(saved, encode, monkeypatch):
     monkeypatch.setattr(pools, "apply", lambda settings, node: settings)
     result = CliRunner().invoke(pool_commands.pool, ["apply", saved(encode('name = "Büro"\nmin = 1\nmax = 2\n'))])
     assert result.stdout == "pool Büro: 1 to 2 hosts\n"
@@ -59,8 +56,7 @@ def test_pool_files_are_read_in_common_text_encodings(saved, encode, monkeypatch
 @pytest.mark.parametrize(
     ("name", "text"), [("S.YAML", "name: Büro\nn: 1\n"), ("s.Json", '{"name": "Büro",\n"n": 1}\n')]
 )
-@pytest.mark.expects_warnings("text.encoding")
-def test_serve_config_files_are_read_in_common_text_encodings(saved, encode, name, text, monkeypatch):
+def test_serve_config_files_are_read_however_they_were_saved(saved, encode, name, text, monkeypatch):
     pytest.importorskip("yaml")
     pytest.importorskip("uvicorn")
     configs = []
@@ -86,7 +82,7 @@ def test_key_files_are_decoded_even_with_wrapped_lines(saved, encode, tmp_path):
 
 
 @saved_in_every_way
-def test_dashboard_token_files_are_read_in_common_text_encodings(saved, encode):
+def test_dashboard_token_files_are_read_however_they_were_saved(saved, encode):
     assert _token(saved(encode("0123456789abcdef\n"))) == "0123456789abcdef"
 
 
@@ -95,22 +91,33 @@ def arguments(path, **options):
 
 
 @saved_in_every_way
-@pytest.mark.expects_warnings("map.byte_order_mark", "map.line_endings", "text.encoding")
-def test_map_input_is_decoded_for_python_code_and_stays_bytes_for_shell_commands(saved, encode):
-    content = encode("Köln\n\nUlm\n")
-    assert arguments(saved(content), decoded=True) == ["Köln", "", "Ulm"]
-    assert b"\n".join(map(os.fsencode, arguments(saved(content)))) == content.removesuffix(b"\n")
+def test_map_input_is_decoded_for_python_code(saved, encode):
+    assert arguments(saved(encode("Köln\n\nUlm\n")), decoded=True) == ["Köln", "", "Ulm"]
 
 
-def test_map_input_with_a_custom_delimiter_is_decoded_for_python_code(saved):
-    assert arguments(saved("Köln;Ulm".encode("utf-16")), decoded=True, delimiter=b";") == ["Köln", "Ulm"]
+def test_shell_commands_get_any_bytes_but_not_the_marks_of_windows(saved):
+    assert arguments(saved(b"\xef\xbb\xbfa\r\nb\r\n")) == ["a", "b"]
+    assert arguments(saved(b"a\r\nb\r\n"), delimiter=b"\n") == ["a\r", "b\r"]
+    assert [*map(os.fsencode, arguments(saved(b"K\xf6ln\nIcon\r\n")))] == [b"K\xf6ln", b"Icon\r"]
 
 
-@pytest.mark.parametrize("delimiter", [b"\n", b"\0"])
-@pytest.mark.expects_warnings("text.encoding")
+@saved_in_other_encodings
+def test_map_with_python_code_rejects_other_encodings(saved, encode):
+    with pytest.raises(ConfigError, match=r"file, line \d: .*--encoding"):
+        arguments(saved(encode("Ulm\nKöln\n")), decoded=True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1250"])
+@pytest.mark.parametrize("decoded", [False, True])
+def test_map_input_is_converted_from_a_given_encoding(saved, encoding, decoded):
+    path = saved("Łódź\r\nUlm".encode(encoding))
+    assert arguments(path, decoded=decoded, encoding=encoding) == ["Łódź", "Ulm"]
+
+
+@pytest.mark.parametrize("delimiter", [None, b"\0"])
 def test_map_input_preserves_file_names_that_are_not_utf8_for_python_code(saved, delimiter):
     name = saved(b"", os.fsdecode(b"caf\xe9"))
-    assert arguments(saved(os.fsencode(name) + delimiter), decoded=True, delimiter=delimiter) == [name]
+    assert arguments(saved(os.fsencode(name) + (delimiter or b"\n")), decoded=True, delimiter=delimiter) == [name]
 
 
 def test_map_does_not_upload_a_module_that_contains_a_gitignored_file(tmp_path, monkeypatch):
@@ -136,17 +143,10 @@ def test_map_skips_byte_order_marks_and_empty_lines_in_structured_input(text, fl
 
 
 def test_map_with_python_code_rejects_compressed_input(saved):
-    with pytest.raises(ConfigError, match="is compressed"):
+    with pytest.raises(ConfigError, match="decompress"):
         arguments(saved(gzip.compress(b"a\n")), decoded=True)
 
 
 def test_json_lines_may_have_byte_order_marks_and_lone_surrogates():
     identity = lines.wrap_function(lambda value: value, as_json=True, is_batch=False)
     assert identity('\ufeff{"a":"é\\ud83d"}') == ('{"a": "é\\ud83d"}\n', "")
-
-
-@pytest.mark.expects_warnings("map.extra_fields")
-def test_rows_with_more_fields_than_the_header_warn_once(caplog):
-    records = [["a", "1", ""], ['"b', 'c"', "2"], ["d", "3", "4"]]
-    assert list(python._checked_records(Inputs(iter(records), ["name", "n"]))) == records
-    assert caplog.text.count("more fields than the header") == 1

@@ -213,13 +213,16 @@ def test_a_write_with_a_misspelled_column_leaves_no_files(tmp_path):
     assert data.read_parquet(tmp_path).count() == 100
 
 
-@pytest.mark.expects_warnings("data.unknown_column")
-def test_the_columns_of_an_empty_side_of_a_join_are_null(caplog):
+def test_the_columns_of_an_empty_side_of_a_join_are_null_if_they_are_declared():
     empty = data.range(3).filter(expr="id > 5").map(lambda row: {**row, "a": 1})
-    joined = data.range(2).join(empty, "left_outer")
+    with pytest.raises(KeyError, match="no column 'a'") as caught:
+        data.range(2).join(empty, "left_outer").sum("a")
+    assert "select_columns" in str(caught.value.__notes__)
+    joined = data.range(2).join(empty.select_columns(["id", "a"]), "left_outer")
+    with pytest.raises(KeyError, match="no column 'b'"):
+        joined.sum("b")
     assert values(joined.with_column("a", col("a").fill_null(0))) == [0, 0]
     assert values(joined.sort("a")) == [None, None]
-    assert "'a' was read as null" in caplog.text
 
 
 def test_arrays_of_different_lengths_are_written_as_lists(tmp_path):

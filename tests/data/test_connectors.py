@@ -163,7 +163,6 @@ def workbook(path, rows):
 
 @pytest.mark.parametrize("above", [[], [[]], [["Sales"]], [["Sales"], ["Author", "Ada"], ["Year", 2026], []]])
 @pytest.mark.parametrize("margin", [[], [None]])
-@pytest.mark.expects_warnings("data.title")
 def test_a_workbook_with_a_title_and_gaps_reads_like_a_clean_one(above, margin, tmp_path):
     day = dt.datetime(2026, 1, 31)
     rows = [*above, ["zip", "day ", "amount"], ["01067", day, 3], [], [" "], ["50667", None, 1.5]]
@@ -173,11 +172,9 @@ def test_a_workbook_with_a_title_and_gaps_reads_like_a_clean_one(above, margin, 
     ]
 
 
-@pytest.mark.expects_warnings("data.cell_error", "data.text_column")
-def test_error_cells_mixed_types_and_uncalculated_formulas_are_reported(tmp_path, caplog):
+def test_error_cells_are_null_and_uncalculated_formulas_are_an_error(tmp_path):
     source = data.read_excel(workbook(tmp_path, [["a", "b"], [1, "#N/A"], ["x", 2]]))
     assert source.take_all() == [{"a": "1", "b": None}, {"a": "x", "b": 2}]
-    assert all(text in caplog.text for text in ("#N/A", "read as text"))
     with pytest.raises(ValueError, match="available sheets"):
         data.read_excel(tmp_path, sheet_name="other").count()
     with pytest.raises(ValueError, match="formula in A2"):
@@ -332,20 +329,20 @@ def workbooks(folder, *sheets):
 
 
 @pytest.mark.parametrize(
-    ("rows", "names", "warning"),
+    ("rows", "names", "error"),
     [
-        ([["Report:", "Sales"], [], ["Region", 2024, 2025], ["North", 1, 2]], ["Region", "2024", "2025"], "a title"),
-        ([["Staff"], ["name", "town"], ["a", "b"]], ["name", "town"], "a title"),
-        ([["Staff", "all"], ["w", "x", "y", "z"], ["a", "b", "c", "d"]], ["w", "x", "y", "z"], "a title"),
-        ([[None, "Report"], ["a", "b", "c"], ["x", "y", "z"], ["u", "v", "w"]], ["a", "b", "c"], "a title"),
-        ([["Sales"], ["region", 2022, 2023], ["n", 1, 2], ["s", 3, 4]], ["region", "2022", "2023"], "a title"),
-        ([["Sales"], [None, 2022, 2023], ["n", 1, 2], ["s", 3, 4]], ["", "2022", "2023"], "a title"),
-        ([["Sales"], ["region", 1, 2], ["n", 5, 6], ["s", 3, 4]], ["region", "1", "2"], "a title"),
-        ([["Sales"], ["region", dt.datetime(2024, 1, 2)], ["n", 1]], ["region", "2024-01-02 00:00:00"], "a title"),
+        ([["Report:", "Sales"], [], ["Region", 2024, 2025], ["North", 1, 2]], ["Region", "2024", "2025"], ""),
+        ([["Staff"], ["name", "town"], ["a", "b"]], ["name", "town"], ""),
+        ([["Staff", "all"], ["w", "x", "y", "z"], ["a", "b", "c", "d"]], ["w", "x", "y", "z"], ""),
+        ([[None, "Report"], ["a", "b", "c"], ["x", "y", "z"], ["u", "v", "w"]], ["a", "b", "c"], ""),
+        ([["Sales"], ["region", 2022, 2023], ["n", 1, 2], ["s", 3, 4]], ["region", "2022", "2023"], ""),
+        ([["Sales"], [None, 2022, 2023], ["n", 1, 2], ["s", 3, 4]], ["", "2022", "2023"], ""),
+        ([["Sales"], ["region", 1, 2], ["n", 5, 6], ["s", 3, 4]], ["region", "1", "2"], "skip_rows=1"),
+        ([["Sales"], ["region", dt.datetime(2024, 1, 2)], ["n", 1]], ["region", "2024-01-02 00:00:00"], ""),
         ([[None, "town"], ["Ada", "London"], ["Max", "Kiel"]], ["", "town"], "if it is a title"),
         ([["year"], [2020, "note"], [2021], [2022]], ["year", ""], ""),
-        ([["Staff"], [], ["name"], ["a"]], ["name"], "a title"),
-        ([["a", "b"], [1, 2], ["Total", 2]], ["a", "b"], "totals"),
+        ([["Staff"], [], ["name"], ["a"]], ["name"], ""),
+        ([["a", "b"], [1, 2], ["Total", 2]], ["a", "b"], ""),
         ([[1.5, 2], [3, 4]], ["1.5", "2"], "no header"),
         ([["Al", 31], ["Bo", 40], ["Cy", 41]], ["Al", "31"], "no header"),
         ([["name", "age"], ["Al", 31, "check"], ["Bo", 40], ["Cy", 41]], ["name", "age", ""], ""),
@@ -354,16 +351,19 @@ def workbooks(folder, *sheets):
         (
             [["Staff", "all"], ["name", "town", "team", "note"], ["Al", "Ulm", "a"]],
             ["name", "town", "team", "note"],
-            "a title",
+            "",
         ),
-        ([["Staff", "all"], ["name", "age", "note"], ["Al", 31], ["Bo", 40]], ["name", "age", "note"], "a title"),
-        ([["a", "b"], [1, 2], ["a", "b"], [3, 4]], ["a", "b"], "repeats its header"),
+        ([["Staff", "all"], ["name", "age", "note"], ["Al", 31], ["Bo", 40]], ["name", "age", "note"], ""),
+        ([["a", "b"], [1, 2], ["a", "b"], [3, 4]], ["a", "b"], "header is repeated"),
     ],
 )
-@pytest.mark.expects_warnings("data.header", "data.text_column", "data.title", "data.totals")
-def test_the_header_of_a_workbook_is_checked_as_in_csv(rows, names, warning, tmp_path, caplog):
-    assert [*data.read_excel(workbook(tmp_path, rows)).take_all()[0]] == names
-    assert warning in caplog.text
+def test_the_header_of_a_workbook_is_checked_as_in_csv(rows, names, error, tmp_path):
+    options = {}
+    if error:
+        with pytest.raises(ValueError, match=error):
+            data.read_excel(workbook(tmp_path, rows)).take_all()
+        options = {"column_types": {"a": str}} if "repeated" in error else {"skip_rows": int(error == "skip_rows=1")}
+    assert [*data.read_excel(workbook(tmp_path, rows), **options).take_all()[0]] == names
 
 
 def test_a_table_above_a_wider_one_is_not_skipped_as_a_title(tmp_path):
@@ -372,8 +372,7 @@ def test_a_table_above_a_wider_one_is_not_skipped_as_a_title(tmp_path):
         data.read_excel(workbook(tmp_path, rows)).count()
 
 
-@pytest.mark.expects_warnings("data.column_case", "data.number_column", "data.text_column")
-def test_workbooks_get_one_schema(tmp_path, caplog):
+def test_workbooks_get_one_schema(tmp_path):
     first = [["article", "sold", "code"], [1001, 1, "12"], [1002, "NA", "NA"]]
     source = data.read_excel(workbooks(tmp_path, first, [["Article", "sold", "note"], ["A-7", 2.5, True]]))
     assert [tuple(row.values()) for row in source.take_all()] == [
@@ -381,7 +380,6 @@ def test_workbooks_get_one_schema(tmp_path, caplog):
         ("1002", None, "NA", None),
         ("A-7", 2.5, None, True),
     ]
-    assert all(text in caplog.text for text in ("differ only in case", "read as text", "has cells of text"))
     typed = data.read_excel(tmp_path, column_types={"sold": str, "code": int}).take_all()
     assert [(row["sold"], row["code"]) for row in typed] == [("1", 12), ("NA", None), ("2.5", None)]
     with pytest.raises(ValueError, match=r"1\.xlsx: column 'sold'"):
@@ -390,7 +388,6 @@ def test_workbooks_get_one_schema(tmp_path, caplog):
         data.read_excel(tmp_path, column_types={"price": int}).take_all()
 
 
-@pytest.mark.expects_warnings("data.text_column")
 def test_large_integers_among_floats_in_a_workbook_are_text(tmp_path):
     rows = data.read_excel(workbook(tmp_path, [["a"], [2**53 + 2], [0.5]])).take_all()
     assert rows == [{"a": str(2**53 + 2)}, {"a": "0.5"}]
@@ -400,7 +397,6 @@ def test_large_integers_among_floats_in_a_workbook_are_text(tmp_path):
     "cells",
     [[1, "12345678901234567891", "12345678901234567892"], [1.5, "9007199254740993"], [1.5, "-9007199254740993"]],
 )
-@pytest.mark.expects_warnings("data.text_column")
 def test_long_integers_in_text_cells_keep_their_digits(cells, tmp_path):
     rows = data.read_excel(workbook(tmp_path, [["id"], *([cell] for cell in cells)])).take_all()
     assert [row["id"] for row in rows] == [*map(str, cells)]
@@ -425,36 +421,31 @@ def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path, cap
 
 
 @pytest.mark.parametrize("is_calculated", [False, True])
-@pytest.mark.expects_warnings("data.formula")
-def test_a_formula_with_a_placeholder_result_warns(is_calculated, tmp_path, caplog):
+def test_a_formula_with_a_placeholder_result_is_an_error(is_calculated, tmp_path):
     with zipfile.ZipFile(workbook(tmp_path, [["a"], ["=1+1"]]) / "a.xlsx") as archive:
         parts = {name: archive.read(name).decode() for name in archive.namelist()}
     with zipfile.ZipFile(tmp_path / "a.xlsx", "w") as archive:
         for name, text in parts.items():
             text = re.sub("<v ?/>|<v></v>", "<v>0</v>", text)
             archive.writestr(name, text.replace('fullCalcOnLoad="1"', "") if is_calculated else text)
-    assert data.read_excel(tmp_path).take_all() == [{"a": 0}]
-    assert ("formula in A2" in caplog.text) != is_calculated
+    with contextlib.nullcontext() if is_calculated else pytest.raises(ValueError, match="formula in A2"):
+        assert data.read_excel(tmp_path).take_all() == [{"a": 0}]
 
 
 @pytest.mark.parametrize("number_format", ["00000", "00\\-000", '"D-"00000;@'])
-@pytest.mark.expects_warnings("data.leading_zeros")
-def test_leading_zeros_of_a_number_format_give_a_warning_and_are_kept_in_text(number_format, tmp_path, caplog):
+def test_leading_zeros_of_a_number_format_are_kept_in_text(number_format, tmp_path, caplog):
     book = library("openpyxl").load_workbook(workbook(tmp_path, [["zip"], [50667], [], [1067]]) / "a.xlsx")
     book.active["A2"].number_format = book.active["A4"].number_format = number_format
     book.save(tmp_path / "a.xlsx")
     assert data.read_excel(tmp_path, column_types={"zip": str}).take_all() == [{"zip": "50667"}, {"zip": "01067"}]
     assert not caplog.messages
     assert data.read_excel(tmp_path).take_all() == [{"zip": 50667}, {"zip": 1067}]
-    assert "01067 loses the leading zeros" in caplog.text
 
 
 @pytest.mark.parametrize(("last", "expected"), [(3, ["2", "1.500", "3"]), ("0.25", [2, 1.5, 0.25])])
-@pytest.mark.expects_warnings("data.number_column", "data.text_column")
-def test_text_with_a_possible_thousands_separator_is_not_converted(last, expected, tmp_path, caplog):
+def test_text_with_a_possible_thousands_separator_is_not_converted(last, expected, tmp_path):
     rows = data.read_excel(workbook(tmp_path, [["n"], [2], ["1.500"], [last]])).take_all()
     assert [row["n"] for row in rows] == expected
-    assert ("'1.500' may be a thousands separator" in caplog.text) == (last == 3)
     assert data.read_excel(tmp_path, column_types={"n": float}).take_all()[1] == {"n": 1.5}
 
 
@@ -484,8 +475,7 @@ def delta_ids(path):
     return sorted(pa.table(library("deltalake").DeltaTable(path).scan())["id"].to_pylist())
 
 
-@pytest.mark.expects_warnings("data.replaced_commits")
-def test_a_delta_overwrite_does_not_silently_undo_commits_since_the_read(tmp_path, caplog):
+def test_a_delta_overwrite_does_not_silently_undo_commits_since_the_read(tmp_path):
     delta = library("deltalake")
     data.range(2).write_delta(tmp_path)
     stale = data.read_delta(tmp_path, columns=["id"]).sort("id")
@@ -498,18 +488,19 @@ def test_a_delta_overwrite_does_not_silently_undo_commits_since_the_read(tmp_pat
     delta.DeltaTable(tmp_path).optimize.compact()
     current.write_delta(tmp_path, mode="overwrite")
     data.read_delta(tmp_path, 0).write_delta(tmp_path, mode="overwrite")
-    assert (delta_ids(tmp_path), caplog.text.count("still has them")) == ([0, 1], 0)
+    assert delta_ids(tmp_path) == [0, 1]
 
     backup = data.read_delta(tmp_path)
     data.range(1).write_delta(tmp_path)
-    backup.write_delta(tmp_path, mode="overwrite")
-    assert (delta_ids(tmp_path), caplog.text.count("still has them")) == ([0, 1], 1)
+    with pytest.raises(delta.exceptions.CommitFailedError, match="call read_delta again"):
+        backup.write_delta(tmp_path, mode="overwrite")
 
     materialized = data.read_delta(tmp_path).materialize()
     delta.write_deltalake(tmp_path, pa.table({"id": [100]}), mode="append")
     data.read_delta(tmp_path).count()
-    materialized.write_delta(tmp_path, mode="overwrite")
-    assert caplog.text.count("still has them") == 2
+    with pytest.raises(delta.exceptions.CommitFailedError, match="call read_delta again"):
+        materialized.write_delta(tmp_path, mode="overwrite")
+    assert delta_ids(tmp_path) == [0, 0, 1, 100]
 
 
 @pytest.mark.parametrize(("change", "expected"), [("delete", [0, 2]), ("update", [0, 2, 7]), ("add", [0, 1, 2, 9])])
@@ -630,18 +621,18 @@ def test_delta_keeps_constraints_and_the_rows_of_other_writers(tmp_path, monkeyp
         (pa.field("a", pa.list_(pa.field("element", pa.int64(), False))), [1], [None]),
     ],
 )
-@pytest.mark.expects_warnings("data.dropped_constraint")
-def test_a_delta_overwrite_removes_only_the_constraints_that_its_rows_violate(field, old, new, tmp_path, caplog):
+def test_a_delta_overwrite_removes_only_the_constraints_that_its_rows_violate(field, old, new, tmp_path):
     delta, schema = library("deltalake"), pa.schema([pa.field("id", pa.int64(), False), field])
     delta.write_deltalake(tmp_path, pa.table({"id": [0], "a": [old]}, schema))
     before = delta.DeltaTable(tmp_path).schema()
     rows = [{"id": 1, "a": old}, {"id": 2, "a": new}]
     data.from_items(rows[:1]).write_delta(tmp_path, mode="overwrite")
     assert delta.DeltaTable(tmp_path).schema() == before
-    data.from_items(rows).write_delta(tmp_path, mode="overwrite")
+    with pytest.raises(ValueError, match="schema_mode='overwrite'"):
+        data.from_items(rows).write_delta(tmp_path, mode="overwrite")
+    data.from_items(rows).write_delta(tmp_path, mode="overwrite", schema_mode="overwrite")
     assert pa.table(data.read_delta(tmp_path).sort("id")).to_pylist() == rows
     assert not delta.DeltaTable(tmp_path).schema().fields[0].nullable
-    assert caplog.text.count("removed its NOT NULL") == 1
 
 
 def test_a_delta_append_merges_schemas_if_no_value_changes(tmp_path):
@@ -691,9 +682,6 @@ def test_an_option_of_another_reader_is_refused_with_advice(read, option, advice
         read(workbook(tmp_path, [["a"]]), **{option: "x"})
 
 
-@pytest.mark.expects_warnings("data.ignored_option", "data.number_column")
-def test_a_path_column_and_version_numbers_in_late_rows_warn(save, caplog):
-    path = save("path,version\n" + "a,1.5\n" * 1000 + "a,3.1\na,3.10\n", "a.csv")
-    assert data.read_csv(path, include_paths=True).take_all()[0]["path"] == "a"
-    assert "include_paths has no effect" in caplog.text
-    assert "may be versions" in caplog.text
+def test_include_paths_does_not_replace_a_column(save):
+    with pytest.raises(ValueError, match="column 'path' of its own"):
+        data.read_csv(save("path,n\na,1\n"), include_paths=True).take_all()

@@ -641,7 +641,6 @@ def test_a_large_text_file_is_split_at_line_boundaries(tmp_path: pathlib.Path) -
     assert data.read_text(tmp_path / "a.csv", override_num_blocks=3).count() == 2001
 
 
-@pytest.mark.expects_warnings("data.quote")
 def test_csv_files_are_never_split_inside_a_quoted_value(tmp_path: pathlib.Path) -> None:
     data.from_items([{"n": 1, "text": 'a\n,"b"'}] * 99, override_num_blocks=1).write_csv(tmp_path / "lines")
     assert data.read_csv(tmp_path / "lines", override_num_blocks=7).take_all() == [{"n": 1, "text": 'a\n,"b"'}] * 99
@@ -684,7 +683,6 @@ def test_many_small_files_are_read_together(tmp_path: pathlib.Path) -> None:
     assert words.count() == 120
 
 
-@pytest.mark.expects_warnings("data.skipped_files")
 def test_json_numpy_image_binary_and_sql_sources_are_read(tmp_path: pathlib.Path) -> None:
     image = pytest.importorskip("PIL.Image")
     (tmp_path / "list.json").write_text('[{"a": 1}, {"a": 2}]')

@@ -24,36 +24,34 @@ def fill(folder, files):
         (folder / name).write_bytes(content)
 
 
-@pytest.mark.expects_warnings("data.header", "data.skipped_files")
-def test_documentation_and_other_formats_beside_csv_files_are_skipped(tmp_path, caplog):
+def test_documentation_and_other_formats_beside_csv_files_are_skipped(tmp_path):
     tables = {"a.csv": b"n\n1\n", "b.txt": b"n\n2\n", "c.csv.xz": lzma.compress(b"n\n3\n"), "part-0": b"n\n4\n"}
-    others = {"README.txt": b"Ask\nus\n", "LICENSE": b"Free\nto use\n", "todo.txt": b"Buy\nmilk\n"}
+    others = {"README.txt": b"Ask\nus\n", "LICENSE": b"Free\nto use\n"}
     fill(tmp_path, tables | others | {"d.json.gz": gzip.compress(b"{}"), "~$a.csv": b"lock", "_SUCCESS": b""})
     assert data.read_csv(tmp_path).take_all() == [{"n": n} for n in (1, 2, 3, 4)]
-    assert [name for name in others if name in caplog.text] == ["todo.txt"]
-    assert "_SUCCESS" not in caplog.text
-    assert data.read_csv(tmp_path, file_extensions=["txt"]).count() == 3
+    fill(tmp_path, {"todo.txt": b"Buy\nmilk\n"})
+    with pytest.raises(ValueError, match=r"todo\.txt shares no column.*file_extensions="):
+        data.read_csv(tmp_path).take_all()
+    assert data.read_csv(tmp_path, file_extensions=["csv", "csv.xz"]).count() == 2
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
-@pytest.mark.expects_warnings("data.skipped_files")
-def test_only_skipped_files_that_may_be_data_are_reported(kind, tmp_path, caplog):
+def test_only_skipped_files_that_may_be_data_are_an_error(kind, tmp_path):
     getattr(data.range(1), f"write_{kind}")(tmp_path)
     read = getattr(data, f"read_{kind}")
     fill(tmp_path, {"README": b"Ask us", "notes.md": b"# Notes", "export.py": b"pass"})
     assert read(tmp_path).count() == 1
     fill(tmp_path, {f"rest.{kind}.1": b"more"})
     assert read(tmp_path, file_extensions=(kind,)).count() == 1
-    assert not caplog.messages
-    assert read(tmp_path).count() == 1
-    assert "skipped: .1; pass file_extensions=" in caplog.text
+    with pytest.raises(ValueError, match=rf"rest\.{kind}\.1\. Pass file_extensions="):
+        read(tmp_path)
 
 
-@pytest.mark.expects_warnings("data.skipped_files")
-def test_a_file_whose_name_begins_with_an_underscore_is_reported(tmp_path, caplog):
+def test_a_file_whose_name_begins_with_an_underscore_is_an_error(tmp_path):
     fill(tmp_path, {"2026.csv": b"n\n1\n", "_2025.csv": b"n\n2\n"})
-    assert data.read_csv(tmp_path).count() == 1
-    assert "_2025.csv" in caplog.text
+    with pytest.raises(ValueError, match=r"_2025\.csv.*partition_filter="):
+        data.read_csv(tmp_path)
+    assert data.read_csv(tmp_path, partition_filter=lambda paths: [p for p in paths if "_2025" not in p]).count() == 1
     assert data.read_csv(sorted(tmp_path.iterdir())).count() == 2
 
 
@@ -82,7 +80,7 @@ class FailingStore(LocalFileSystem):
 def test_a_lost_connection_fails_the_run_even_if_errors_are_skipped(tmp_path, kind):
     getattr(data.range(4), f"write_{kind}")(tmp_path)
     read = getattr(data, f"read_{kind}")
-    fill(tmp_path, {f"a.{kind}": b"\x1f\x8b damaged"})
+    fill(tmp_path, {f"a.{kind}": b"\x1f\x8b\0 damaged"})
     source = read(tmp_path, filesystem=FailingStore(), on_error="skip")
     assert (source.count(), len(source.errors())) == (4, 1)
     fill(tmp_path, {f"b.{kind}": b"x" * 99})
@@ -103,33 +101,26 @@ def test_16_bit_gray_is_scaled(tmp_path, name):
     assert pixels(tmp_path)[0, 0] == 0x4040
 
 
-@pytest.mark.parametrize("value", [255, 256])
-@pytest.mark.expects_warnings("data.clipped_pixels")
-def test_32_bit_pixels_are_reported_only_if_they_are_clipped(value, tmp_path, caplog):
-    Image.new("I", (2, 2), value).save(tmp_path / "a.tif")
+def test_32_bit_pixels_are_an_error_only_if_they_would_be_clipped(tmp_path):
+    Image.new("I", (2, 2), 255).save(tmp_path / "a.tif")
     assert pixels(tmp_path, mode="L")[0, 0] == 255
-    assert ("clipped" in caplog.text) == (value > 255)
+    Image.new("I", (2, 2), 256).save(tmp_path / "a.tif")
+    with pytest.raises(ValueError, match="clipped; pass mode=None"):
+        pixels(tmp_path, mode="L")
 
 
-@pytest.mark.expects_warnings("data.palette")
-def test_a_palette_is_reported_unless_a_mode_is_given(tmp_path, caplog):
+def test_a_palette_image_gives_indexes_unless_a_mode_is_given(tmp_path):
     Image.new("RGB", (4, 4), (255, 128, 0)).quantize().save(tmp_path / "a.png")
     assert pixels(tmp_path, mode="RGB", size=(2, 2))[0, 0].tolist() == [255, 128, 0]
-    assert not caplog.messages
     assert pixels(tmp_path).shape == (4, 4)
-    assert "palette" in caplog.text
 
 
-@pytest.mark.expects_warnings("data.orientation")
-def test_exif_orientation_is_applied_on_request_and_warns_by_default(tmp_path, caplog):
+def test_exif_orientation_is_applied_on_request(tmp_path):
     exif = Image.Exif()
     exif[0x0112] = 6
     Image.new("RGB", (16, 8)).save(tmp_path / "a.jpg", exif=exif)
     assert pixels(tmp_path, exif_transpose=True).shape == (16, 8, 3)
-    assert pixels(tmp_path, exif_transpose=False).shape == (8, 16, 3)
-    assert not caplog.messages
-    assert pixels(tmp_path).shape == (8, 16, 3)
-    assert "exif_transpose=True" in caplog.text
+    assert pixels(tmp_path, exif_transpose=False).shape == pixels(tmp_path).shape == (8, 16, 3)
 
 
 def test_an_invalid_url_is_reported_without_its_secret():
@@ -138,12 +129,12 @@ def test_an_invalid_url_is_reported_without_its_secret():
     assert "hush" not in str(caught.value)
 
 
-@pytest.mark.expects_warnings("data.image_frames")
-def test_a_multipage_image_warns_and_a_tar_archive_is_refused(save, tmp_path, caplog):
+def test_a_multipage_image_and_a_tar_archive_are_refused(save, tmp_path):
     image = pytest.importorskip("PIL.Image").new("L", (2, 2))
     image.save(tmp_path / "a.tif", save_all=True, append_images=[image])
-    assert len(data.read_images(tmp_path / "a.tif").take_all()) == 1
-    assert "only the first was read" in caplog.text
+    with pytest.raises(ValueError, match="first_frame=True"):
+        data.read_images(tmp_path / "a.tif").take_all()
+    assert len(data.read_images(tmp_path / "a.tif", first_frame=True).take_all()) == 1
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         archive.add(save("a,b\n1,2\n"), "a.csv")

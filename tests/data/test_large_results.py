@@ -68,14 +68,10 @@ IN_ORDER: dict[str, Callable[[], Any]] = {
     "whole blocks after flat_map": lambda: data.range(1).flat_map(all_rows).map_batches(dict),
     "sort after flat_map": lambda: data.range(1).flat_map(all_rows).sort("id"),
     "sort by one key": lambda: one_key(wide()).sort("key"),
-    "sort with few boundaries": lambda: wide().sort("id", boundaries=[5]),
-    "repartition": lambda: wide().repartition(1),
-    "repartition by one key": lambda: one_key(wide()).repartition(4, keys="key"),
     "zip of narrow and wide": lambda: data.range(ROWS).zip(wide()),
     "join of many with many": pairs,
 }
 IN_ANY_ORDER: dict[str, Callable[[], Any]] = {
-    "repartition with shuffle": lambda: wide().repartition(1, shuffle=True),
     "join of many with a wide one": lambda: one_key(data.range(ROWS)).join(
         one_key(wide(1)).drop_columns("id"), "left_outer", on="key"
     ),
@@ -86,7 +82,6 @@ IN_ANY_ORDER: dict[str, Callable[[], Any]] = {
 
 
 @pytest.mark.parametrize("name", [*IN_ORDER, *IN_ANY_ORDER])
-@pytest.mark.expects_warnings("data.block_size")
 def test_output_of_ten_times_the_store_streams_in_small_blocks_and_bounded_memory(name: str) -> None:
     ids = []
     with growth_below(GROWTH_BYTES):
@@ -94,6 +89,20 @@ def test_output_of_ten_times_the_store_streams_in_small_blocks_and_bounded_memor
             assert len(table) * 8 * CELLS <= table.nbytes <= STORE_BYTES / 4
             ids += table["id"].to_pylist()
     assert (ids if name in IN_ORDER else sorted(ids)) == list(range(ROWS))
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        lambda rows: rows.sort("id", boundaries=[5]),
+        lambda rows: rows.repartition(1),
+        lambda rows: rows.repartition(1, shuffle=True),
+        lambda rows: one_key(rows).repartition(16, keys="key"),
+    ],
+)
+def test_a_requested_block_that_the_store_cannot_hold_is_an_error(plan: Callable[[Any], Any]) -> None:
+    with pytest.raises(ValueError, match="increase object_store_memory"):
+        plan(wide(ROWS // 8)).materialize()
 
 
 def test_a_batch_larger_than_the_store_is_split() -> None:

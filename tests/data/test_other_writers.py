@@ -1,6 +1,7 @@
 """Files from other programs, and files that change: all values are read, or a message names the option to pass."""
 
 import bz2
+import contextlib
 import csv
 import datetime
 import gzip
@@ -26,7 +27,7 @@ from pyarrow import fs  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data._engine.formats import parquet, streams  # noqa: E402
-from zmesh.exceptions import SchemaError  # noqa: E402
+from zmesh.exceptions import ConfigError, SchemaError  # noqa: E402
 
 
 def column(source, name):
@@ -163,31 +164,21 @@ COMPRESS = {
 @pytest.mark.parametrize("codec", COMPRESS)
 def test_no_stream_of_a_compressed_file_is_dropped(save, codec):
     first, second = map(COMPRESS[codec], (b"a,b\n1,2\n", b"3,4\n5,6\n"))
-    assert column(data.read_csv(save(first + second)), "a") == [1, 3, 5]
+    assert column(data.read_csv(save(first + second, f"a.csv.{codec}")), "a") == [1, 3, 5]
     for rest in (b"3,4\n", b"3,4\n" * 9, b"\xff" + second[1:], second[:-9]):
         with pytest.raises(OSError, match=r"a\.csv"):
-            data.read_csv(save(first + rest)).take_all()
+            data.read_csv(save(first + rest, f"a.csv.{codec}")).take_all()
 
 
 @pytest.mark.expects_warnings("data.skipped_rows")
 def test_xz_streams_may_be_padded(save):
     first, second = map(lzma.compress, (b"a,b\n1,2\n", b"3,4\n5,6\n"))
     for padding in (bytes(4), bytes(200_000)):
-        assert column(data.read_csv(save(first + padding + second + padding)), "a") == [1, 3, 5]
+        assert column(data.read_csv(save(first + padding + second + padding, "a.xz")), "a") == [1, 3, 5]
     with pytest.raises(OSError, match="damaged xz"):
         data.read_binary_files(save(first + second[:30] + b"\xff" * 4 + second[34:], "a.xz")).take_all()
-    skipping = data.read_csv(save(first + b"3,4\n"), on_error="skip")
+    skipping = data.read_csv(save(first + b"3,4\n", "a.xz"), on_error="skip")
     assert (column(skipping, "a"), len(skipping.errors())) == ([1], 1)
-
-
-@pytest.mark.parametrize("read", [data.read_csv, data.read_text])
-@pytest.mark.expects_warnings("data.encoding")
-def test_lines_appended_in_another_encoding_are_noticed(save, caplog, read):
-    for rest in (b"yy\r\nzz\r\n", b"yyy\n"):
-        with pytest.raises(ValueError, match="mixes UTF-16"):
-            read(save("name\r\nx\r\n".encode("utf-16") + rest)).take_all()
-    read(save(b"name\r\nx\r\n" + "yy\r\n".encode("utf-16-le"))).take_all()
-    assert "lines in UTF-16" in caplog.text
 
 
 # CSV
@@ -211,12 +202,13 @@ def test_lines_appended_in_another_encoding_are_noticed(save, caplog, read):
         ("Staff, March\n\n", "name,town\nAnn,Ulm\n"),
     ],
 )
-@pytest.mark.expects_warnings("data.delimiter", "data.header", "data.text_column", "data.title")
-def test_a_title_warning_names_the_skip_rows_to_pass(save, caplog, title, table):
-    data.read_csv(save(title + table)).take_all()
-    lines = title.count("\n")
-    assert f"skip_rows={lines}" in caplog.text
-    assert data.read_csv(save(title + table), skip_rows=lines).take_all() == data.read_csv(save(table)).take_all()
+def test_a_title_is_skipped_or_the_error_names_the_skip_rows_to_pass(save, title, table):
+    lines, expected = title.count("\n"), data.read_csv(save(table), skip_rows=0).take_all()
+    try:
+        assert data.read_csv(save(title + table)).take_all() == expected
+    except ConfigError as error:
+        assert f"skip_rows={lines}" in str(error)  # noqa: PT017
+    assert data.read_csv(save(title + table), skip_rows=lines).take_all() == expected
 
 
 @pytest.mark.parametrize(
@@ -241,10 +233,9 @@ def test_a_title_warning_names_the_skip_rows_to_pass(save, caplog, title, table)
         ("v\n12,5\n3\n", False),
     ],
 )
-@pytest.mark.expects_warnings("data.header")
-def test_only_a_doubtful_header_warns(save, caplog, text, is_doubtful):
-    data.read_csv(save(text)).take_all()
-    assert ["no header" in message for message in caplog.messages] == [True] * is_doubtful
+def test_only_a_doubtful_header_is_an_error(save, text, is_doubtful):
+    with pytest.raises(ConfigError, match="no header") if is_doubtful else contextlib.nullcontext():
+        assert data.read_csv(save(text)).take_all()
 
 
 def escaped(values, quoting=csv.QUOTE_NONNUMERIC):
@@ -266,12 +257,11 @@ def test_backslash_escapes_apply_to_all_values_of_a_file(save, caplog, monkeypat
 
 
 @pytest.mark.parametrize(("rows", "quoting"), [(300, csv.QUOTE_NONNUMERIC), (1, csv.QUOTE_MINIMAL)])
-@pytest.mark.expects_warnings("data.backslash")
-def test_undetected_backslash_escapes_warn(save, caplog, rows, quoting):
+def test_undetected_backslash_escapes_are_an_error(save, rows, quoting):
     values = [*[r"C:\x"] * rows, 'say "q"']
     path = save(escaped(values, quoting))
-    data.read_csv(path).take_all()
-    assert "escape_char='\\\\'" in caplog.text
+    with pytest.raises(ConfigError, match="escape_char"):
+        data.read_csv(path).take_all()
     assert column(data.read_csv(path, parse_options=arrow_csv.ParseOptions(escape_char="\\")), "p") == values
 
 
@@ -306,17 +296,15 @@ def test_nan_and_fractional_times_of_other_writers_are_not_read_like_those_of_wr
         assert column(data.read_csv(save(text)), "v") == ["01:23:45.678"]
 
 
-@pytest.mark.expects_warnings("data.ignored_option")
-def test_no_option_is_ignored_silently(save, caplog):
+def test_no_option_is_ignored(save):
     path = save("Bob,3\nAl,4\n")
     for options in ({"header": None}, {"header": 0}, {"has_header": False}):
         with pytest.raises(TypeError, match="autogenerate_column_names"):
             data.read_csv(path, **options)
     data.read_csv(path, num_cpus=None, meta_provider=None, ray_remote_args=None)
-    assert not caplog.messages
-    data.read_csv(path, quote_char=None)
-    data.read_text(path, compression=None)
-    assert [message.split()[1] for message in caplog.messages] == ["quote_char=None", "compression=None"]
+    for name in ("quote_char", "compression"):
+        with pytest.raises(TypeError, match=f"no option '{name}'"):
+            data.read_csv(path, **{name: None})
 
 
 def test_a_malformed_url_does_not_show_its_secret(tmp_path, monkeypatch):
@@ -354,13 +342,11 @@ def tiff():
 @pytest.mark.parametrize(
     "content", [png(2, 3), png(4, 2), png(6, 4), tiff(), b"P6 1 1 65535\n" + b"\x0f\xff" * 3], ids=range(5)
 )
-@pytest.mark.expects_warnings("data.image_depth")
-def test_images_with_16_bit_color_warn(save, caplog, content):
+def test_images_with_16_bit_color_need_a_mode(save, content):
     data.read_images(save(content, "a.png"), mode="RGB").take_all()
     assert column(data.read_images(save(png(0, 1), "b.png")), "image")[0].tolist() == [[4095]]
-    assert not caplog.messages
-    data.read_images(save(content, "a.png")).take_all()
-    assert "16 bits per channel" in caplog.text
+    with pytest.raises(ValueError, match="16 bits per channel"):
+        data.read_images(save(content, "a.png")).take_all()
 
 
 @pytest.mark.parametrize(

@@ -45,16 +45,14 @@ def test_ragged_row_errors_name_the_option_and_the_line(save):
 @pytest.mark.parametrize(
     "earlier", ["step,loss\n1,0.5\n", "step,loss,rate,time\n1,2,3,4\n\n", "x,y\n1,2\n3,4\n", "step\n1\n2\n"]
 )
-@pytest.mark.expects_warnings("data.title")
 def test_an_earlier_table_is_not_skipped_as_a_title(earlier, save):
     with pytest.raises(ValueError, match=f"line {len(earlier.splitlines()) + 1}"):
         data.read_csv(save(earlier + "step,loss,rate\n" + "2,0.4,0.1\n" * 50)).count()
 
 
-@pytest.mark.expects_warnings("data.header")
-def test_a_header_of_numbers_with_exponents_gives_a_warning(save, caplog):
-    data.read_csv(save("1.0e+00,2.0e+00\n3.0e+00,4.0e+00\n")).count()
-    assert "looks like a row of data" in caplog.text
+def test_a_header_of_numbers_with_exponents_is_an_error(save):
+    with pytest.raises(ValueError, match="looks like a row of data"):
+        data.read_csv(save("1.0e+00,2.0e+00\n3.0e+00,4.0e+00\n")).count()
 
 
 @pytest.mark.parametrize("mode", [{}, {"ragged_rows": "pad"}])
@@ -63,8 +61,7 @@ def test_tabs_in_neighboring_values_do_not_split_a_row(mode, save):
     assert source.take_all()[1:] == [{"a": "q\tr", "b": "l\nm", "c": "s\tt"}]
 
 
-@pytest.mark.parametrize(("header", "count"), [("a\tb", 3), ('"a"\t"b"', 2)])
-@pytest.mark.expects_warnings("data.quote", "data.text_column")
-def test_quotes_around_tab_separated_rows_give_a_warning(header, count, save, caplog):
-    assert data.read_csv(save(header + '\n1\t"x"\n2\t"l\nm"\tz\n'), ragged_rows="truncate").count() == count
-    assert "newlines_in_values" in caplog.text
+@pytest.mark.parametrize("header", ["a\tb", '"a"\t"b"'])
+def test_quotes_around_tab_separated_rows_are_an_error(header, save):
+    with pytest.raises(ValueError, match="newlines_in_values"):
+        data.read_csv(save(header + '\n1\t"x"\n2\t"l\nm"\tz\n'), ragged_rows="truncate").count()

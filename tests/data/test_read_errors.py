@@ -72,24 +72,24 @@ def test_line_breaks_in_a_quoted_value_are_not_taken_for_bad_rows(tmp_path: path
     ("compress", "decompressor"),
     [(gzip.compress, lambda: zlib.decompressobj(31)), (lzma.compress, lzma.LZMADecompressor)],
 )
-@pytest.mark.expects_warnings("data.header", "data.skipped_rows")
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_the_rows_before_a_truncation_are_kept(save, compress, decompressor, rows):
+    name = "a.gz" if compress is gzip.compress else "a.xz"
     for read, line, header in (
-        (data.read_csv, "%d,x\n", 1),
+        (data.read_csv, "x%d,x\n", 1),
         (data.read_json, '{"a":%d}\n', 0),
         (data.read_text, "%d\n", 0),
     ):
         cut = compress("".join(line % number for number in range(rows)).encode())[:-50]
-        source = read(save(cut), on_error="skip")
+        source = read(save(cut, name), on_error="skip")
         assert len(source.take_all()) == decompressor().decompress(cut).count(b"\n") - header > 0
         assert len(source.errors()) == 1
         with pytest.raises(OSError, match="damaged"):
-            read(save(cut)).take_all()
+            read(save(cut, name)).take_all()
 
 
-@pytest.mark.expects_warnings("data.number_range", "data.skipped_rows")
-def test_truncated_arrays_empty_objects_and_overflowing_numbers_are_read(save, caplog):
+@pytest.mark.expects_warnings("data.skipped_rows")
+def test_truncated_arrays_empty_objects_and_overflowing_numbers_are_read(save):
     assert data.read_json(save('[{"a":1},{"a":2},{"a"'), on_error="skip").take_all() == [{"a": 1}, {"a": 2}]
     assert data.read_json(save("{}\n{}\n")).take_all() == [{}, {}]
     assert data.read_json(save('{"a":1e400}\n')).take_all() == [{"a": float("inf")}]
-    assert "read as infinity" in caplog.text

@@ -302,10 +302,12 @@ def test_write_json_omits_optional_keys(tmp_path):
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json", "text", "binary_files"])
 @pytest.mark.expects_warnings("data.broken_link")
-def test_a_broken_link_without_an_extension_is_skipped(kind, tmp_path, caplog):
+def test_a_broken_link_without_an_extension_is_an_error(kind, tmp_path, caplog):
     getattr(data.range(1), f"write_{kind}" if kind in ("parquet", "csv") else "write_json")(tmp_path)
     (tmp_path / "latest").symlink_to("gone")
-    assert getattr(data, f"read_{kind}")(tmp_path).count() == 1
+    with pytest.raises(FileNotFoundError, match="ignore_missing_paths=True"):
+        getattr(data, f"read_{kind}")(tmp_path)
+    assert getattr(data, f"read_{kind}")(tmp_path, on_error="skip").count() == 1
     assert "latest is a broken symbolic link" in caplog.text
 
 

@@ -27,7 +27,6 @@ def test_a_csv_column_that_starts_empty_keeps_later_leading_zeros(
     assert len(read.errors()) == 1
 
 
-@pytest.mark.expects_warnings("data.text_column")
 def test_all_blocks_of_a_csv_file_have_the_same_types(tmp_path: pathlib.Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("\nzip,note\nAB1,\n" + "007,\n" * 99 + "007,t\n")
@@ -64,14 +63,12 @@ def test_a_column_that_a_file_lacks_is_null(tmp_path: pathlib.Path, kind: str, b
     assert source.groupby("b").count().take_all() == [{"b": "x", "count()": 1}, {"b": None, "count()": 1}]
 
 
-@pytest.mark.expects_warnings("data.header")
 def test_an_empty_file_hides_no_column_of_later_ones(tmp_path: pathlib.Path) -> None:
-    for number, text in enumerate(["a\n1\n", "", "b\n2\n"]):
+    for number, text in enumerate(["a\n1\n", "", "a,b\n1,2\n"]):
         (tmp_path / f"{number}.csv").write_text(text)
     assert data.read_csv(tmp_path).sum("b") == 2
 
 
-@pytest.mark.expects_warnings("data.text_column")
 def test_a_json_key_with_numbers_and_strings_can_be_converted_in_a_map(tmp_path: pathlib.Path) -> None:
     (tmp_path / "0.json").write_text('{"a": 1}')
     (tmp_path / "1.json").write_text('{"a": "x"}')
@@ -91,31 +88,23 @@ def test_a_csv_file_without_a_header_can_be_split(tmp_path: pathlib.Path) -> Non
     [
         ("a;b\n" + "x;950\n" * 250 + "y;1.200\n", {}, "thousands separator"),
         ("a\tb\nx\t950\ny\t12.000\n", {}, "thousands separator"),
-        ("k,v\na,1\nb,2\nTotal,3\n", {}, "totals"),
-        ("k,v\na,1\nb,2\n,3\n", {}, "totals"),
         ("# made by tool, v2\nname,town\nAnn,Ulm\n", {}, "skip_rows=1"),
         ("Device,XR\nSerial,123\n\ntime,volt\n0,1.5\n", {}, "skip_rows=3"),
-        ("1;2,5\n3;4,5\n", {"read_options": csv.ReadOptions(column_names=["a", "b"])}, "';' fits too"),
+        ("1;2,5\n3;4,5\n", {"read_options": csv.ReadOptions(column_names=["a", "b"])}, "or by ';'"),
         ("a;b\n3;4\n", {"parse_options": csv.ParseOptions(newlines_in_values=True)}, "delimiter=';'"),
         ('"a" "b"\n"1" 1 "x"\n', {}, "delimiter=' '"),
-        ("a\n99999999999999.99\n", {}, "without loss"),
-        ("ip;v\n192.168.100.200;1,5\n", {"decimal": ","}, "IP address"),
-        ("a\n+1.5551230\n", {}, "phone number"),
-        ("a\n3.10\n3.1\n", {}, "versions"),
-        (
-            "a\n31/02/2026\n",
-            {"convert_options": csv.ConvertOptions(timestamp_parsers=["%d/%m/%Y"])},
-            "not a valid date",
-        ),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else "",
 )
-@pytest.mark.expects_warnings(
-    "data.decimal", "data.delimiter", "data.number_column", "data.text_column", "data.title", "data.totals"
-)
-def test_an_ambiguous_csv_file_warns(save, caplog, text, options, words):
-    data.read_csv(save(text), **options).take_all()
-    assert words in caplog.text
+def test_an_ambiguous_csv_file_is_an_error(save, text, options, words):
+    with pytest.raises(ValueError, match=words):
+        data.read_csv(save(text), **options).take_all()
+
+
+def test_ip_addresses_are_not_numbers_with_thousands_separators(save):
+    assert data.read_csv(save("ip;v\n192.168.100.200;1,5\n"), decimal=",").take() == [
+        {"ip": "192.168.100.200", "v": 1.5}
+    ]
 
 
 @pytest.mark.parametrize(

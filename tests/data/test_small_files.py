@@ -67,7 +67,7 @@ def write(path, rng, header, anomaly_rate):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
-@pytest.mark.expects_warnings("data.skipped_rows", "data.surrogate", "data.text_column", "data.title")
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_random_files_give_the_same_result_bundled_and_separately(kind, seed, tmp_path, monkeypatch, caplog):
     rng = random.Random(seed)
     header, anomaly_rate = rng.choice(HEADERS[:3]), rng.choice((0.02, 0.1))
@@ -83,7 +83,7 @@ def test_random_files_give_the_same_result_bundled_and_separately(kind, seed, tm
         try:
             return repr(rows.take_all()), rows.errors(), sorted(caplog.messages)
         except (ValueError, OSError) as error:
-            return str(error.cause)
+            return str(getattr(error, "cause", error))
 
     together = outcome()
     monkeypatch.setattr(bundles, "FILE_BYTES_MAX", -1)
@@ -97,9 +97,9 @@ def test_csv_files_with_the_same_bundle_key_have_the_same_dialect(save):
         text = (csv_text(rng, rng.choice(HEADERS), 0.4) + "\n").encode()
         if key := csv_dialect.plain_layout(text, inference._options):
             save(text)
-            with collect_diagnostics() as notes:
+            with collect_diagnostics():
                 dialect = replace(csv_dialect.detect(inference.found[0], inference._options), storage=None)
-            assert (dialects.setdefault(key, dialect), notes.warnings) == (dialect, []), text
+            assert dialects.setdefault(key, dialect) == dialect, text
     assert len(dialects) == 6
 
 
@@ -140,7 +140,6 @@ def test_a_json_file_that_exceeds_a_limit_is_refused_among_others(tmp_path):
     assert data.read_json(tmp_path, override_num_blocks=1, on_error="skip").count() == 11
 
 
-@pytest.mark.expects_warnings("data.number_range", "data.text_column")
 def test_projecting_json_columns_agrees_with_a_full_read(save, tmp_path):
     lines = ['{"a": 1, "b": {"c": [1]}}', '{"b": null}', '{"a": 2.5, "d": "x"}', '{"d": 1e999, "a": 3, "a": 4}', "{}"]
     for number, line in enumerate(lines):

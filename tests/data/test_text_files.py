@@ -23,6 +23,7 @@ from pyarrow import json as arrow_json  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data._engine.formats import csv_inference, inference, json_files, streams  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
+from zmesh.exceptions import ConfigError  # noqa: E402
 
 CSV = "name,city,amount\nJosé,Köln,12.5\nAnn,Ulm,3.25\n"
 ROWS = [{"name": "José", "city": "Köln", "amount": 12.5}, {"name": "Ann", "city": "Ulm", "amount": 3.25}]
@@ -53,15 +54,11 @@ def zipped(content):
 
 STORED = {
     "bom": lambda text: text.encode("utf-8-sig"),
-    "utf-16": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
-    "utf-16 without bom": lambda text: text.encode("utf-16-be"),
-    "utf-32": lambda text: text.encode("utf-32"),
-    "cp1252": lambda text: text.encode("cp1252"),
     "cr": lambda text: text.replace("\n", "\r").encode(),
     "cr cr lf": lambda text: text.replace("\n", "\r\r\n").encode(),
     "no last line end": lambda text: text.rstrip().encode(),
     "blank lines": lambda text: ("\n" + text.replace("\n", "\n  \n")).encode(),
-    "gzip": lambda text: gzip.compress(text.encode("utf-16")),
+    "gzip": lambda text: gzip.compress(text.encode()),
     "bz2": lambda text: bz2.compress(text.encode()),
     "xz": lambda text: lzma.compress(text.encode()),
     "zstd": lambda text: pa.compress(text.encode(), "zstd", asbytes=True),
@@ -70,41 +67,67 @@ STORED = {
 
 
 @pytest.mark.parametrize("way", STORED)
-@pytest.mark.expects_warnings("data.encoding")
-def test_encoding_line_endings_and_compression_do_not_change_the_rows(save, caplog, way):
+def test_line_endings_and_compression_do_not_change_the_rows(save, way):
+    check_readers(lambda text: save(STORED[way](text), f"a.{way.replace(' ', '_')}"))
+
+
+def check_readers(stored, **options):
     for blocks in (1, 4):
-        assert data.read_csv(save(STORED[way](CSV)), override_num_blocks=blocks).take_all() == ROWS
+        options["override_num_blocks"] = blocks
+        assert data.read_csv(stored(CSV), **options).take_all() == ROWS
         for text in (JSON_LINES, json.dumps(ROWS, ensure_ascii=False, indent=1)):
-            assert data.read_json(save(STORED[way](text)), override_num_blocks=blocks).take_all() == ROWS
-        assert column(data.read_text(save(STORED[way](CSV)), override_num_blocks=blocks), "text") == CSV.split()
-    assert ["encoding=" in message for message in caplog.messages] == [True] * (way == "cp1252")
+            assert data.read_json(stored(text), **options).take_all() == ROWS
+        assert column(data.read_text(stored(CSV), **options), "text") == CSV.split()
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-32", "cp1252", "mac-roman"])
+def test_another_encoding_needs_its_option(save, encoding):
+    check_readers(lambda text: save(text.encode(encoding)), encoding=encoding)
+    for read, text in (
+        (data.read_csv, CSV),
+        (data.read_text, CSV),
+        (data.read_json, f"[\n{JSON_LINES.split('}')[0]}}}]"),
+    ):
+        with pytest.raises(UnicodeError, match=rf"a\.csv, line {1 if 'utf' in encoding else 2}: .* encoding="):
+            read(save(text.encode(encoding))).take_all()
+
+
+@pytest.mark.usefixtures("as_if_large")
+@pytest.mark.parametrize(("read", "line"), [(data.read_csv, "x"), (data.read_text, "x"), (data.read_json, '{"a":"x"}')])
+def test_a_late_invalid_byte_is_reported_with_its_line(save, read, line):
+    path = save((f"{line}\n" * 500 + line.replace("x", "é")).encode("cp1252"))
+    with pytest.raises(UnicodeError, match=r"a\.csv, line 501: "):
+        read(path, override_num_blocks=3).take_all()
+
+
+def test_only_the_extension_names_a_compression(save):
+    with pytest.raises(UnicodeError, match="needs its usual extension"):
+        data.read_csv(save(gzip.compress(CSV.encode()))).take_all()
 
 
 @pytest.mark.parametrize(
-    ("text", "warning"),
+    "text",
     [
-        (CSV.replace(",", ";"), None),
-        (CSV.replace(",", "\t"), None),
-        (CSV.replace(",", "|"), None),
-        (CSV.replace(",", " | "), None),
-        (CSV.replace(",", ", ").replace("Ulm", '"Ulm"'), None),
-        (GERMAN, None),
-        ("sep=;\r\n" + GERMAN, None),
-        (CSV.replace("5\n", "5,\n"), None),
-        (CSV + "\x1a", None),
-        ('"name","city","amount"\n"José","Köln","12.5"\n"Ann","Ulm","3.25"\n', None),
-        ("#TYPE System.Management.Automation.PSCustomObject\n" + CSV, "skip_rows=1"),
-        ("Sales in March,,\n,,\n" + CSV, "skip_rows=2"),
-        ("Sales, March\n" + GERMAN, "skip_rows=1"),
-        ("Account;123\nFrom;01.01.2026\nTo;31.01.2026\n\n" + GERMAN, "skip_rows=4"),
-        ("# exported on Monday, by hand, twice\n" + CSV, "skip_rows=1"),
-        (CSV + ",,\n,,\n", "skip_empty_rows"),
+        CSV.replace(",", ";"),
+        CSV.replace(",", "\t"),
+        CSV.replace(",", "|"),
+        CSV.replace(",", " | "),
+        CSV.replace(",", ", ").replace("Ulm", '"Ulm"'),
+        GERMAN,
+        "sep=;\r\n" + GERMAN,
+        CSV.replace("5\n", "5,\n"),
+        CSV + "\x1a",
+        '"name","city","amount"\n"José","Köln","12.5"\n"Ann","Ulm","3.25"\n',
+        "#TYPE System.Management.Automation.PSCustomObject\n" + CSV,
+        "Sales in March,,\n,,\n" + CSV,
+        "Sales, March\n" + GERMAN,
+        "Account;123\nFrom;01.01.2026\nTo;31.01.2026\n\n" + GERMAN,
+        "# exported on Monday, by hand, twice\n" + CSV,
+        CSV + ",,\n,,\n",
     ],
 )
-@pytest.mark.expects_warnings("data.empty_rows", "data.title")
-def test_dialects_give_the_rows_of_a_clean_file(save, caplog, text, warning):
+def test_dialects_give_the_rows_of_a_clean_file(save, text):
     assert data.read_csv(save(text)).take_all() == ROWS
-    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
     assert data.read_csv(save(text), override_num_blocks=9).take_all() == ROWS
 
 
@@ -113,8 +136,6 @@ def test_dialects_give_the_rows_of_a_clean_file(save, caplog, text, warning):
     [
         "# of items,name\n3,a\n#4,b\n",
         ",0\na,1\nb,2\n",
-        "name,\nAnn,Ulm\nBob,Rom\n",
-        "text\nhello; world\nfoo; bar\n",
         "id,tags\n1,a|b|c\n2,d|e|f\n",
         "land,2025,2026\nNA,1,\nDE,NA,2.5\n,3,nan\n",
         '"","n","day"\n"1",1.5,2026-01-01\n"2",NA,2026-01-02\n',
@@ -123,7 +144,6 @@ def test_dialects_give_the_rows_of_a_clean_file(save, caplog, text, warning):
         'a,b\n5" long,"x,""y"""\n"two\nlines", z\n',
     ],
 )
-@pytest.mark.expects_warnings("data.delimiter", "data.text_column", "data.title")
 def test_clean_files_are_read_as_arrow_reads_them(save, text):
     expected = arrow_csv.read_csv(io.BytesIO(text.encode()))
     source = data.read_csv(save(text))
@@ -145,22 +165,18 @@ def test_clean_files_are_read_as_arrow_reads_them(save, text):
         ["true", "2"],
     ],
 )
-@pytest.mark.expects_warnings("data.text_column")
 def test_a_column_stays_text_if_a_value_would_be_lost(save, values):
     assert column(data.read_csv(save("\n".join(["v", *values]))), "v") == values
 
 
 @pytest.mark.parametrize(
-    ("text", "warning", "options", "expected"),
+    ("text", "advice", "options", "expected"),
     [
         ('v\n"1,200.50"\n950.00\n', "thousands", {"decimal": "."}, [1200.5, 950.0]),
         ("v;w\n1.200,50;a\n950;b\n", "thousands", {"decimal": ","}, [1200.5, 950.0]),
         ("v;w\n1.200;0,5\n950;1\n", "thousands", {"decimal": ","}, [1200, 950]),
-        ("v;w\n1,200;a\n", "thousands", {"decimal": "."}, [1200]),
         ("v\tw\n1,5\ta\n", "decimal=','", {"decimal": ","}, [1.5]),
         ("v\n+5\n-3\n", "column_types", {"column_types": {"v": int}}, [5, -3]),
-        ("v w\n1 2\n", "delimiter=' '", {"delimiter": " "}, [1]),
-        ("Title\nv;w\na;b\n", "skip_rows=1", {"skip_rows": 1}, ["a"]),
         (
             "v\n30.11.2026\n",
             "dates",
@@ -169,16 +185,58 @@ def test_a_column_stays_text_if_a_value_would_be_lost(save, values):
         ),
     ],
 )
-@pytest.mark.expects_warnings("data.decimal", "data.delimiter", "data.text_column")
-def test_a_warning_names_the_option_that_settles_an_ambiguity(save, caplog, text, warning, options, expected):
+def test_explain_names_the_option_that_converts_a_column_of_text(save, capsys, text, advice, options, expected):
     source = data.read_csv(save(text))
-    source.take_all()
-    source.take_all()
+    assert {type(value) for value in column(source, "v")} == {str}
+    source.explain()
+    assert advice in capsys.readouterr().out
     assert column(data.read_csv(save(text), **options), "v") == expected
-    assert [warning in message for message in caplog.messages] == [True]
 
 
-@pytest.mark.expects_warnings("data.empty_rows", "data.text_column")
+@pytest.mark.parametrize("on_error", ["raise", "skip"])
+@pytest.mark.parametrize(
+    ("text", "error", "options", "expected"),
+    [
+        ("v;w\n1,200;a\n", "thousands", {"decimal": "."}, [1200]),
+        ("v;w\n1.500;a\n", "thousands", {"decimal": ","}, [1500]),
+        ("v\tw\n1.500\ta\n", "thousands", {"decimal": "."}, [1.5]),
+        ("v w\n1 2\n", "delimiter=' '", {"delimiter": " "}, [1]),
+        ("v;w,x\n1;2,5\n", "delimiter=", {"delimiter": ";"}, [1]),
+        ("Title\nv;w\na;b\n", "skip_rows=1", {"skip_rows": 1}, ["a"]),
+        ("v,\nAnn,Ulm\nBob,Rom\n", "skip_rows=0", {"skip_rows": 0}, ["Ann", "Bob"]),
+        ("v\na; b\nc; d\n", "delimiter=','", {"delimiter": ","}, ["a; b", "c; d"]),
+        ("v,1990\nBo,1985\n", "skip_rows=0", {"skip_rows": 0}, ["Bo"]),
+        ('v,w\na\\"b,c\n', "escape_char=False", {"parse_options": arrow_csv.ParseOptions()}, ['a\\"b']),
+    ],
+)
+def test_an_error_names_the_option_that_settles_an_ambiguity(save, text, error, options, expected, on_error):
+    with pytest.raises(ValueError, match=rf"a\.csv.*{error}"):
+        data.read_csv(save(text), on_error=on_error).take_all()
+    assert "read_csv" in repr(data.read_csv(save(text)))
+    assert column(data.read_csv(save(text), **options), "v") == expected
+
+
+@pytest.mark.usefixtures("as_if_large")
+def test_any_number_settles_the_decimal_mark_but_a_declared_type_does_not(save, tmp_path):
+    path = save("v;w\n" + "1,500;a\n" * 100)
+    for options in ({}, {"column_types": {"v": float}}):
+        with pytest.raises(ValueError, match="thousands"):
+            data.read_csv(path, **options).sum("v")
+    save("v;w\n0,5;a\n", "b.csv")
+    assert data.read_csv(tmp_path).sum("v") == 150.5
+
+
+@pytest.mark.expects_warnings("data.skipped_rows")
+def test_a_repeated_header_is_an_error_unless_it_is_skipped_or_declared_as_text(save):
+    path = save(CSV + CSV)
+    for source in (data.read_csv(path), data.read_csv(path).select_columns("amount")):
+        with pytest.raises(ValueError, match="line 4: the header is repeated"):
+            source.take_all()
+    assert data.read_csv(path, on_error="skip").take_all() == ROWS + ROWS
+    assert len(data.read_csv(path, column_types={"name": str}).take_all()) == 5
+    assert column(data.read_csv(save("a,b\na,x\ny,b\n")).select_columns("a"), "a") == ["a", "y"]
+
+
 def test_explicit_options_win(save):
     def first(text, name="a.csv", **options):
         return data.read_csv(save(text, name), **options).take(1)[0]
@@ -204,10 +262,8 @@ def test_explicit_options_win(save):
         first(CSV, sep=";")
 
 
-@pytest.mark.expects_warnings("data.totals")
-def test_totals_header_only_files_decimal_commas_and_null_markers_are_handled(save, caplog):
+def test_totals_header_only_files_decimal_commas_and_null_markers_are_handled(save):
     assert data.read_csv(save(CSV + "Total,,15.75\n")).count() == 3
-    assert "seems to hold totals" in caplog.text
     assert data.read_csv(save("a,b")).columns() == ["a", "b"]
     assert data.read_csv(save("a,b")).take_all() == []
     assert column(data.read_csv(save("v\n12,5\n3\n")), "v") == [12.5, 3]
@@ -215,31 +271,37 @@ def test_totals_header_only_files_decimal_commas_and_null_markers_are_handled(sa
     assert column(data.read_csv(save("v\n18446744073709551615\n1\n")), "v") == [2**64 - 1, 1]
 
 
-@pytest.mark.expects_warnings("data.title")
 def test_explain_shows_what_was_detected(save, capsys):
-    data.read_csv(save(gzip.compress(("Title\n\n" + GERMAN).encode("utf-16")))).explain()
+    data.read_csv(save(gzip.compress(("Title\n\n" + GERMAN).encode("utf-16")), "a.gz"), encoding="utf-16").explain()
     shown = capsys.readouterr().out
-    assert "delimiter=';', decimal=',', skip_rows=2, encoding='utf-16-le', gzip" in shown
+    assert "delimiter=';', decimal=',', skip_rows=2, encoding='utf-16', gzip" in shown
     assert "amount: double" in shown
 
 
 @pytest.mark.parametrize("blocks", [1, 5])
-@pytest.mark.expects_warnings("data.quote", "data.skipped_rows")
-def test_a_stray_quote_swallows_no_rows(save, caplog, blocks):
+@pytest.mark.expects_warnings("data.skipped_rows")
+def test_a_stray_quote_swallows_no_rows(save, blocks):
     def read(text, **options):
         return data.read_csv(save(text), override_num_blocks=blocks, **options)
 
-    strings = ['"Great, he said', "fine", 'a nail of 5"', '"Yes" and no', '"open']
+    strings = ['"Great, he said', "fine", '"Yes" and no', '"open']
     assert column(read("id\ttext\n" + "".join(f"1\t{text}\n" for text in strings)), "text") == strings
-    assert column(read('id,text\n1,"a \\"b\\", c"\n2,"Yes" and no\n'), "text") == ['a "b", c', '"Yes" and no']
+    literal = {"parse_options": arrow_csv.ParseOptions()}
+    assert column(read('id,text\n1,"a \\"b\\", c"\n2,"Yes" and no\n', **literal), "text") == [
+        'a "b", c',
+        '"Yes" and no',
+    ]
     for rest in ("3,c\n4,d\n", '3,"c"\n4,d\n'):
         text = 'id,text\n1,a\n2,"no end\n' + rest
         with pytest.raises(ValueError, match=r"a\.csv, line 3: the quote"):
             read(text).count()
         skipping = read(text, on_error="skip")
         assert (column(skipping, "id"), len(skipping.errors())) == ([1, 3, 4], 1)
-    assert read('id,text\n1,"a\n2,b\n3,5"\n').count() == 1
-    assert "look like rows" in caplog.text
+    text = 'id,text\n1,"a\n2,b\n3,5"\n'
+    with pytest.raises(ValueError, match=r"line 2: .* look like rows"):
+        read(text).count()
+    assert read(text, parse_options=arrow_csv.ParseOptions(quote_char=False)).count() == 3
+    assert read(text, parse_options=arrow_csv.ParseOptions(newlines_in_values=True)).count() == 1
 
 
 @pytest.mark.usefixtures("as_if_large")
@@ -256,7 +318,6 @@ def test_a_stray_quote_swallows_no_rows(save, caplog, blocks):
     ],
     ids=range(7),
 )
-@pytest.mark.expects_warnings("data.text_column")
 def test_a_late_value_determines_the_type_of_the_whole_column(save, usual, late, expected):
     path = save("n,v\n" + f"1,{usual}\n" * 300 + f"2,{late}\n")
     wanted = repr([expected[0]] * 300 + [expected[1]])
@@ -298,17 +359,15 @@ def test_an_aggregate_reads_a_regular_file_once(save):
     assert "read_csv: columns" not in source.stats()
 
 
-@pytest.mark.expects_warnings("data.column_case", "data.text_column")
-def test_files_with_different_dialects_and_columns_get_one_schema(save, tmp_path, caplog):
+def test_files_with_different_dialects_and_columns_get_one_schema(save, tmp_path):
     save("ID,code,price\n1,12,3\n", "1.csv")
-    save("Code;id;price;note\nA1;2;3,5;é\n".encode("utf-16"), "2.csv")
+    save("Code;id;price;note\nA1;2;3,5;é\n", "2.csv")
     save(gzip.compress(b"ID\n3\n"), "3.CSV.GZ")
     assert data.read_csv(tmp_path).take_all() == [
         {"ID": 1, "code": "12", "price": 3.0, "note": None},
         {"ID": 2, "code": "A1", "price": 3.5, "note": "é"},
         {"ID": 3, "code": None, "price": None, "note": None},
     ]
-    assert "differ only in case" in caplog.text
 
 
 # JSON
@@ -330,7 +389,6 @@ def test_files_with_different_dialects_and_columns_get_one_schema(save, tmp_path
     ],
     ids=range(9),
 )
-@pytest.mark.expects_warnings("data.surrogate", "data.text_column")
 def test_json_that_python_reads_is_read_without_loss(save, as_if_large, form, values, expected):
     rows = [{"v": value} for value in values for _ in range(30)]
     text = json.dumps(rows) if form == "array" else "\n".join(map(json.dumps, rows))
@@ -339,13 +397,15 @@ def test_json_that_python_reads_is_read_without_loss(save, as_if_large, form, va
         assert repr(column(data.read_json(save(text), override_num_blocks=blocks), "v")) == wanted
 
 
-def test_json_times_without_a_zone_are_timestamps_unless_lines_is_given(save):
-    path = save('{"at": "2026-01-01 10:00:00", "in": [{"at": "2026-01-01"}]}\n')
-    assert data.read_json(path).take_all() == arrow_json.read_json(path).to_pylist()
-    assert data.read_json(path, lines=True).take_all() == [json.loads(path.read_text())]
+def test_json_strings_stay_strings_unless_a_schema_declares_timestamps(save):
+    path = save('{"at": "2026-01-01T10:00:00", "in": [{"at": "2026-01-01"}]}\n')
+    row = json.loads(path.read_text())
+    assert data.read_json(path).take_all() == data.read_json(path, lines=True).take_all() == [row]
+    parsing = arrow_json.ParseOptions(explicit_schema=pa.schema({"at": pa.timestamp("s")}))
+    assert data.read_json(path, parse_options=parsing).take_all() == [row | {"at": datetime.datetime(2026, 1, 1, 10)}]
 
 
-@pytest.mark.expects_warnings("data.skipped_rows", "data.text_column")
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_skipping_minority_types_does_not_depend_on_split_points(save):
     path = save("".join(json.dumps({"v": value}) + "\n" for value in (2**70, 0.5, 1, "a rare string in its own block")))
     for blocks in (1, 9):
@@ -394,7 +454,7 @@ def test_json_objects_with_many_distinct_keys_do_not_become_columns(save, caplog
 def test_limit_and_format_errors_name_the_file_and_the_cause(save, monkeypatch, reader, content, message):
     monkeypatch.setattr(streams, "LINE_BYTES_MAX", 300_000)
     with pytest.raises((ValueError, OSError), match=rf"a\.csv.*{message}"):
-        getattr(data, f"read_{reader}")(save(content)).take_all()
+        getattr(data, f"read_{reader}")(save(content, "a.csv.xz" if "xz" in message else "a.csv")).take_all()
 
 
 def test_nesting_at_the_limit_is_read(save):
@@ -408,7 +468,7 @@ def test_a_compressed_file_is_streamed(save, monkeypatch):
     rows = [{"n": number} for number in range(50_000)]
     contents = {"csv": "n\n" + "".join(f"{row['n']}\n" for row in rows), "json": json.dumps(rows)}
     for kind, text in contents.items():  # the damage at the end is not reached
-        source = getattr(data, f"read_{kind}")(save(gzip.compress(text.encode())[:-100]))
+        source = getattr(data, f"read_{kind}")(save(gzip.compress(text.encode())[:-100], "a.gz"))
         assert source.take(1) == [{"n": 0}]
         with pytest.raises(OSError, match=r"(?i)truncated"):
             source.count()
@@ -440,7 +500,7 @@ def mostly(rng, pools, count):
 @pytest.mark.usefixtures("as_if_large")
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("kind", ["csv", "json"])
-@pytest.mark.expects_warnings("data.quote", "data.skipped_rows", "data.text_column", "data.title")
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_the_result_does_not_depend_on_blocks_or_workers(save, tmp_path, monkeypatch, kind, seed):
     rng = random.Random(seed)
     context = data.DataContext.get_current()
@@ -458,7 +518,11 @@ def test_the_result_does_not_depend_on_blocks_or_workers(save, tmp_path, monkeyp
             monkeypatch.setattr(context, "target_max_block_size", 20 * chunk)
             monkeypatch.setattr(context.execution_options.resource_limits, "cpu", cpus)
             source = getattr(data, f"read_{kind}")(tmp_path, override_num_blocks=blocks, on_error="skip")
-            results |= {repr(source.take_all()), repr(list(source.iter_rows()))}
+            for consume in (source.take_all, source.iter_rows):
+                try:
+                    results.add(repr(list(consume())))
+                except ConfigError:
+                    results.add("ambiguous")
         assert len(results) == 1
 
 

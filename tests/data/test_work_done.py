@@ -92,7 +92,7 @@ def test_every_actor_gets_work(source, method, tmp_path, monkeypatch):
         getattr(rows, f"write_{source}")(tmp_path)
         rows = getattr(data, f"read_{source}")(tmp_path)
     else:
-        rows = rows.sort("id") if source == "sorted" else rows.materialize()
+        rows = rows.sort("id") if source == "sorted" else data.from_arrow_refs(rows.to_arrow_refs())
     apply = getattr(rows.groupby("id") if method == "map_groups" else rows, method)
     tagged = apply(Tagger, concurrency=4, **({"batch_size": 10} if method == "map_batches" else {})).take_all()
     assert [row["id"] for row in tagged] == list(range(35))
@@ -156,6 +156,8 @@ def test_a_read_task_stops_at_its_row_limit():
 def test_options_take_effect_or_are_reported(caplog, monkeypatch):
     options = data.DataContext.get_current().execution_options
     monkeypatch.setattr(options, "resource_limits", options.resource_limits.copy(gpu=1))
-    assert data.range(9).repartition(None, 3, shuffle=True, sort=True).materialize().num_blocks() == 3
-    data.range(9).repartition(None, 3, keys="id", shuffle=True)
-    assert all(f"{name} has no effect" in caplog.text for name in ("gpu", "sort", "shuffle", "rows_per_block"))
+    assert data.range(9).repartition(None, 3, shuffle=True).materialize().num_blocks() == 3
+    assert "gpu has no effect" in caplog.text
+    for options in ({"sort": True}, {"keys": "id"}):
+        with pytest.raises(ValueError, match="requires"):
+            data.range(9).repartition(None, 3, **options)

@@ -75,15 +75,27 @@ def test_nulls_in_a_single_column_round_trip_through_csv(tmp_path: pathlib.Path)
 
 @pytest.mark.parametrize("blocks", [1, 2])
 @pytest.mark.parametrize("value", ["x", b"x", 1.5, True])
-@pytest.mark.expects_warnings("data.single_column")
-def test_a_null_that_csv_cannot_tell_from_an_empty_string_is_reported(tmp_path, caplog, value, blocks):
+def test_a_null_that_csv_cannot_tell_from_an_empty_string_is_an_error(tmp_path, value, blocks):
     rows = data.from_arrow(pa.table({"a": [value, None], "b": [1, 2]})).repartition(blocks)
     rows.write_csv(tmp_path / "both")
     rows.select_columns(["a"]).filter(lambda row: row["a"]).write_csv(tmp_path / "no nulls")
-    assert not caplog.messages
-    rows.select_columns(["a"]).write_csv(tmp_path / "single")
-    is_kept = None in [row["a"] for row in data.read_csv(tmp_path / "single").take_all()]
-    assert caplog.text.count("nulls of the only column, 'a'") == (not is_kept)
+    if isinstance(value, str | bytes):
+        with pytest.raises(ValueError, match="'a' is the only column"):
+            rows.select_columns(["a"]).write_csv(tmp_path / "single")
+    else:
+        rows.select_columns(["a"]).write_csv(tmp_path / "single")
+        assert data.read_csv(tmp_path / "single").take_all() == [{"a": value}, {"a": None}]
+
+
+def test_write_json_writes_the_fields_of_an_object(tmp_path):
+    class Point:
+        def __init__(self):
+            self.x, self.tags, self._cache = 1, {"a"}, None
+
+    data.from_items([{"at": Point()}]).write_json(tmp_path / "points")
+    assert data.read_json(tmp_path / "points").take_all() == [{"at": {"x": 1, "tags": ["a"]}}]
+    with pytest.raises(ValueError, match="JSON cannot store the type object"):
+        data.from_items([{"at": object()}]).write_json(tmp_path / "objects")
 
 
 def test_equal_partition_values_share_a_directory_and_an_empty_path_is_rejected(tmp_path: pathlib.Path) -> None:
@@ -94,7 +106,6 @@ def test_equal_partition_values_share_a_directory_and_an_empty_path_is_rejected(
         integers.write_parquet("", mode="overwrite")
 
 
-@pytest.mark.expects_warnings("data.text_column")
 def test_an_unnamed_column_round_trips(tmp_path):
     table = pa.table({"id": ["a", "b", "c"], "": ["x", "1", "2"]})
     data.from_arrow(table).write_csv(tmp_path)

@@ -82,7 +82,7 @@ print(json.dumps(list(found.values())))
     assert found == [[sum(range(60_000))] * 5 + [60_000, 5]] * 2
 
 
-@pytest.mark.expects_warnings("data.older_copy", "files.written_outside")
+@pytest.mark.expects_warnings("files.written_outside")
 def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
     found, errors = run("""
 from zmesh.data._engine.formats import sent_files

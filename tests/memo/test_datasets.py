@@ -322,15 +322,14 @@ def test_a_key_changes_with_a_local_file_of_a_datasource(tmp_path):
     assert keys[0] == keys[2] != keys[1]
 
 
-@pytest.mark.expects_warnings("memo.no_file_times")
-def test_files_without_modification_times_cause_a_warning(tmp_path, monkeypatch, caplog):
+def test_files_without_modification_times_are_identified_by_their_contents(tmp_path, monkeypatch):
     files = pytest.importorskip("fsspec").filesystem("dir", path=str(tmp_path), target_protocol="file")
-    (tmp_path / "a.txt").write_text("text")
-    key(data.read_text("a.txt", filesystem=files))
-    assert not caplog.text
-    monkeypatch.setattr(type(files), "info", lambda self, path: {"type": "file", "size": 4})
-    key(data.read_text("a.txt", filesystem=files))
-    assert "reports no modification times" in caplog.text
+    monkeypatch.setattr(type(files), "info", lambda self, path: {"type": "file", "size": 3})
+    keys = []
+    for content in "one", "two", "one":
+        (tmp_path / "a.txt").write_text(content)
+        keys.append(key(data.read_text("a.txt", filesystem=files)))
+    assert keys[0] == keys[2] != keys[1]
 
 
 GLOBAL_ROWS = None

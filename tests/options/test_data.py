@@ -243,7 +243,6 @@ def test_parquet_writing(tmp_path):
     assert pq.read_table(tmp_path / "cut")["time"].to_pylist() == times[:1]
 
 
-@pytest.mark.expects_warnings("data.empty_rows")
 def test_file_readers(tmp_path):
     def file(name, text):
         (tmp_path / name).write_bytes(text.encode())

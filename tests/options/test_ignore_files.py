@@ -57,7 +57,6 @@ def test_the_same_files_are_excluded_as_by_git(tmp_path, seed):
 
 @saved_in_every_way
 @pytest.mark.parametrize("name", IGNORE_FILES)
-@pytest.mark.expects_warnings("text.encoding")
 def test_an_ignore_file_counts_however_it_was_saved(tmp_path, name, encode):
     make(tmp_path, dict.fromkeys(["main.py", "private.txt", "Schlüssel", "d/Schlu\u0308ssel", "#a#", "typed"], ""))
     make(tmp_path, {name: encode("private.txt\n# für uns\nSchlüssel\n  typed\t\n\\#a#\n")})
@@ -66,7 +65,7 @@ def test_an_ignore_file_counts_however_it_was_saved(tmp_path, name, encode):
 
 def test_a_damaged_ignore_file_lets_nothing_travel(tmp_path):
     make(tmp_path, {"main.py": "", ".gitignore": "main.py".encode("utf-16")[:-1]})
-    with pytest.raises(ConfigError, match=r"cannot read .*\.gitignore"):
+    with pytest.raises(ConfigError, match=r"\.gitignore, line 1"):
         packed(tmp_path)
     assert selection.files_beside(str(tmp_path), [str(tmp_path / "main.py")]) == []
 

@@ -16,7 +16,6 @@ def lines_of(path):
 
 
 @saved_in_every_way
-@pytest.mark.expects_warnings("text.encoding")
 def test_requirements_are_read_however_they_were_saved(tmp_path, encode):
     (tmp_path / "more").mkdir()
     (tmp_path / "a.txt").write_bytes(encode("one==1 \\\n--hash=sha256:12  # für uns\n\n-r more/b.txt\n"))
@@ -46,7 +45,7 @@ def test_includes_and_constraints_are_installed_without_their_files(tmp_path):
             wheel.writestr(f"{info}/RECORD", "")
     files = {"a.txt": '--no-index\n-f "my wheels"\n-r b.txt\n-c c.txt', "b.txt": "tiny", "c.txt": "tiny<2\nunused==1"}
     for name, text in files.items():
-        (tmp_path / name).write_text(text, encoding="utf-16")
+        (tmp_path / name).write_text(text, encoding="utf-8-sig")
     lines = lines_of(tmp_path / "a.txt")
     for name in files:
         (tmp_path / name).unlink()

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from zmesh._base.text import decode_settings, detect_encoding
+from zmesh._base.text import read_settings
 from zmesh.exceptions import ConfigError
 
 IGNORE_FILES = (".zmeshignore", ".gitignore")  # in and below a directory that has the first, the second does not count
@@ -135,17 +135,7 @@ def literal_pattern(path: str) -> str:
 
 
 def _read(path: str, directory: str) -> Iterator[_Rule]:
-    with open(path, "rb") as file:
-        data = file.read()
-    try:
-        lines = decode_settings(data, path).split("\n")
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"runtime_env: cannot read {path}: {error}") from None
-    # A last line of UTF-16 without any ASCII may be UTF-8 that was appended without a line end: both readings apply.
-    tail = lines[-1].encode(detect_encoding(data) or "utf-8")
-    if tail != lines[-1].encode() and b"\0" not in tail:
-        lines += [line for line in tail.decode(errors="replace").splitlines() if "[" not in line or "]" in line]
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(read_settings(path).split("\n"), 1):
         exact = re.sub(r"(\\.)| +\Z", r"\1", line)  # trailing spaces count only if they are escaped
         # Git takes indentation and trailing tabs for a part of the name. They are rarely meant so, and a file that
         # was meant to be excluded must not be uploaded: both readings apply.

@@ -110,7 +110,7 @@ def read_excel(
     Args:
         paths: Files or directories.
         sheet_name: The name or index of the sheet. By default, the first visible one.
-        skip_rows: The number of rows above the header. By default, a title is skipped with a warning.
+        skip_rows: The number of rows above the header. By default, a title is skipped.
         column_types: See `read_csv`. By default, each column has the type that holds its cells in all workbooks.
         options: See `read_parquet`.
     """

@@ -113,8 +113,8 @@ def write_delta(
     require("write_delta", "deltalake")
     if mode not in MODES:
         raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}; got {mode!r}")
-    if schema_mode not in ("merge", "error"):
-        raise ValueError(f"schema_mode must be 'merge' or 'error'; got {schema_mode!r}")
+    if schema_mode not in ("merge", "error") and not schema_mode == mode == "overwrite":
+        raise ValueError(f"schema_mode must be 'merge', 'error' or, for an overwrite, 'overwrite'; got {schema_mode!r}")
     table_formats.write_delta(
         dataset, _absolute_path(path, None), str(mode), schema_mode, partition_by, storage_options
     )

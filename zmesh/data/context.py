@@ -81,6 +81,8 @@ class DataContext:
         return DataContext._current
 
     def __setattr__(self, name: str, value: Any) -> None:
+        if value and name == "checkpoint_config":
+            raise ValueError("DataContext.checkpoint_config is not supported, so a rerun would repeat rows; use memo=")
         if value and name not in _SETTINGS:  # disabling a feature needs no warning
             warn("data.ignored_option", f"DataContext.{name} has no effect in zmesh")
         if name in ("target_max_block_size", "max_errored_blocks") and value is not None:

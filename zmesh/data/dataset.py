@@ -989,7 +989,7 @@ class Dataset:
         mode: SaveMode | Literal["append", "overwrite", "error", "ignore"] = "append",
         partition_by: Sequence[str] | None = None,
         storage_options: dict[str, str] | None = None,
-        schema_mode: Literal["merge", "error"] = "merge",
+        schema_mode: Literal["merge", "error", "overwrite"] = "merge",
     ) -> None:
         """Write to a Delta Lake table in one commit. The dataset is executed first, and this process writes the files.
 
@@ -999,7 +999,7 @@ class Dataset:
             partition_by: Columns whose values become directories.
             storage_options: See `read_delta`.
             schema_mode: With "merge", an append adds new columns and an overwrite replaces the schema. With "error",
-                the columns must be those of the table.
+                the columns must be those of the table. "overwrite" also lets an overwrite remove NOT NULL constraints.
         """
         names = plan.checked_names(self._node, partition_by or ())
         _write.write_delta(self, path, mode, schema_mode, names or None, storage_options)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 import numpy as np
 import pyarrow as pa
 
-from zmesh._base.log import warn
 from zmesh.data._counts import check_number, parse_optional_count
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.conversion import arrow_numpy
@@ -230,7 +229,7 @@ class DataIterator:
             local_shuffle_seed=local_shuffle_seed,
         )
         if collate_fn is not None and dtypes is not None:
-            warn("data.ignored_option", "iter_torch_batches: dtypes has no effect with collate_fn")
+            raise ValueError("pass either dtypes or collate_fn, which must then convert the types itself")
 
         def moved() -> Iterator[Any]:
             for batch in batches:

@@ -18,7 +18,6 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._api import functions as api
-from zmesh._base.log import warn
 from zmesh.data._counts import parse_count, parse_num_blocks
 from zmesh.data._engine.base import allocators
 from zmesh.data._engine.base.aliases import Table
@@ -521,10 +520,7 @@ def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
     """Return the dataset of a source, with task options such as `num_cpus` applied to its reads."""
     given = {name: value for name, value in options.items() if value is not None}
     for name in options.keys() - given.keys():
-        try:
-            check_options(node.name, [name], (*READ_OPTIONS, *RAY_OPTIONS, "ray_remote_args"))
-        except TypeError as error:  # None usually asks for the default, but not always
-            warn("data.ignored_option", f"{name}=None was ignored, as {error}")
+        check_options(node.name, [name], (*READ_OPTIONS, *RAY_OPTIONS, "ray_remote_args"))
     given |= given.pop("ray_remote_args", {})
     _check_read_options(node.name, given, reads_files=node.files is not None)
     step = Step("read", columns.identity, takes_frames=True)
@@ -586,7 +582,6 @@ def _inferred_node(
         find_names=inference.find_names,
         inference=inference,
         guess=partial(inference.guess, columns=columns),
-        warnings=inference.warnings,
     )
 
 
@@ -617,7 +612,7 @@ def read_csv(
     Args:
         paths: Files or directories.
         delimiter: The character between values. By default a comma, semicolon, tab or `|`.
-        encoding: By default UTF-8, UTF-16 or UTF-32, else Windows-1252 with a warning.
+        encoding: By default UTF-8. A byte order mark is skipped.
         decimal: The decimal mark, "." or ",". If it is given, thousands separators are accepted too.
         skip_rows: The number of lines above the header.
         skip_empty_rows: Whether to drop rows that have only delimiters.
@@ -648,8 +643,7 @@ def read_csv(
         column_types=column_types,
         **_pop_options(remaining, "read_options", "parse_options", "convert_options"),
     )
-    sift = partial(csv_inference.exclude_non_tables, csv_options)
-    listing = _pop_listing(paths, ("", ".csv", ".tsv", ".txt"), remaining, sift=sift, is_text=True)
+    listing = _pop_listing(paths, ("", ".csv", ".tsv", ".txt"), remaining, is_text=True)
     inference = csv_inference.CsvInference(csv_options, *listing)
     dataset = _with_read_options(_inferred_node("read_csv", inference), remaining)
     return recipes.with_listing(dataset, *listing[:2])
@@ -684,8 +678,8 @@ def read_json(
     return recipes.with_listing(dataset, *listing[:2])
 
 
-def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
-    """Pass `encoding=None` if the caller gave none, so that only an explicit "utf-8" turns detection off."""
+def _with_default_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
+    """Pass `encoding=None` if the caller gave none, because cache keys have that argument."""
 
     @functools.wraps(function)
     def call(*args: Any, **options: Any) -> Dataset:
@@ -696,7 +690,7 @@ def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Argume
 
 
 @_accepts_parallelism
-@_detects_encoding
+@_with_default_encoding
 @recipes.recorded
 def read_text(
     paths: Paths, *, encoding: str | None = "utf-8", drop_empty_lines: bool = True, **options: Unpack[FileOptions]
@@ -705,7 +699,7 @@ def read_text(
 
     Args:
         paths: Files or directories.
-        encoding: If it is not passed, it is detected as in `read_csv`.
+        encoding: See `read_csv`.
         drop_empty_lines: Skip lines that have only whitespace.
         options: See `read_parquet`.
     """
@@ -737,6 +731,7 @@ def read_images(
     size: tuple[int, int] | None = None,
     mode: str | None = None,
     exif_transpose: bool | None = None,
+    first_frame: bool = False,
     **options: Unpack[FileOptions],
 ) -> Dataset:
     """Read images into the column `image`, as arrays of shape (height, width, channels), usually of uint8.
@@ -746,7 +741,8 @@ def read_images(
         size: The (height, width) to resize each image to. By default it keeps its size.
         mode: The Pillow mode to convert to, such as "RGB" or "L"; 16-bit grayscale is then scaled to 8 bits. By default
             each image keeps its mode.
-        exif_transpose: Whether to apply the EXIF orientation. By default images are read as stored, with a warning.
+        exif_transpose: Whether to apply the EXIF orientation. By default images are read as stored.
+        first_frame: Read the first frame or page of a file that has several. By default such a file is an error.
         options: See `read_parquet`.
     """
     if size:
@@ -758,7 +754,9 @@ def read_images(
         "read_images",
         paths,
         extensions,
-        partial(files.whole_file_pieces, partial(images.read, size, mode, exif_transpose), "image"),
+        partial(
+            files.whole_file_pieces, partial(images.read, size, mode, exif_transpose, first_frame=first_frame), "image"
+        ),
         options,
     )
 

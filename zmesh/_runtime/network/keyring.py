@@ -27,7 +27,6 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.formats import check_format
-from zmesh._base.text import decode
 from zmesh._runtime.host.processes import absolute_path
 from zmesh.exceptions import ConfigError
 
@@ -208,7 +207,7 @@ class Keyring:
     @classmethod
     def _parse(cls, path: str, data: bytes) -> "Keyring":
         try:
-            content = json.loads(decode(data, path, warn=lambda _: None))
+            content = json.loads(data.decode("utf-8-sig"))
             _check_format(content["version"], path)
             cluster = bytes.fromhex(content["cluster"])
             keys = tuple(

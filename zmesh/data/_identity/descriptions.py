@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh._base.log import warn
 from zmesh.data._engine.base.lazy_modules import pc
 from zmesh.data._engine.formats.paths import File, current_infos
 from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Call, Recipe
@@ -21,6 +20,7 @@ from zmesh.data.datasource import FileBasedDatasource
 
 CONTENT_BYTES_MAX = 64 << 20  # local files that are larger in total are identified by their modification times
 _CACHED_FILES_MAX = 1 << 16
+_READ_BYTES = 8 << 20
 _STORE_RESOLUTION_S = 1.0  # S3 rounds modification times down to seconds
 
 
@@ -97,12 +97,12 @@ def _remote_version(file: File, info: Any) -> list[Any]:
 
     It includes the time in the listing, because the dataset may keep what it has inferred from that version.
     """
-    if info.is_file and not info.mtime_ns:
-        warn(
-            "memo.no_file_times",
-            f"the filesystem {file.filesystem.type_name} reports no modification times, so memo= identifies a "
-            "dataset's files by their paths and sizes, and misses other changes. Read a local copy instead",
-        )
+    if info.is_file and not info.mtime_ns:  # only the contents can show a change
+        digest = hashlib.sha256()
+        with file.open(seekable=False) as stream:
+            while data := stream.read(_READ_BYTES):
+                digest.update(data)
+        return [file.filesystem, info.size, digest.hexdigest()]
     return [file.filesystem, file.listed_mtime_ns, info.size, info.mtime_ns]
 
 

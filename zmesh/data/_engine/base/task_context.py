@@ -10,7 +10,6 @@ from zmesh.data._engine.base.aliases import SkippedRecord
 
 _local = threading.local()
 SKIPPED_MAX = 1000  # the maximum number of skipped files and rows that a task lists
-WARNINGS_MAX = 5  # the maximum number of warnings per name and source
 ERROR_TEXT_MAX = 500  # the maximum length of the error message of a skipped row
 
 # {(step index, a column that it reads): None once the column has been seen, or else the columns that were present}
@@ -72,7 +71,6 @@ class Diagnostics:
 
     Attributes:
         skipped: (row of the piece, error record) for each skipped row or file.
-        warnings: (name, message) pairs.
         divisions: See `record_division`.
         files: The files that have been read, in order.
         file: The path of the file whose rows are being processed.
@@ -82,7 +80,6 @@ class Diagnostics:
     """
 
     skipped: list[tuple[int | None, SkippedRecord]] = field(default_factory=list)
-    warnings: list[tuple[str, str]] = field(default_factory=list)
     divisions: set[tuple[int, str, bool]] = field(default_factory=set)
     files: list[FileStart] = field(default_factory=list)
     file: str = ""
@@ -120,13 +117,6 @@ def record_skipped(
         if shown is not None:
             text += f" at {shown}"
         records.append((row_of_piece, {"file": where, "row": row, "text": text}))
-
-
-def record_warning(name: str, message: str) -> None:
-    """Record a warning about a file. The driver gives it, unless this was only an attempt to read the file."""
-    warnings = _local.notes.warnings
-    if (name, message) not in warnings and sum(other == name for other, _ in warnings) <= WARNINGS_MAX:
-        warnings.append((name, message))
 
 
 def record_fallback(step: str, reason: str) -> None:

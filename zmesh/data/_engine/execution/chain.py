@@ -58,7 +58,7 @@ class TaskResult:
         blocks: The blocks in order. The one without a ref is the task's first return value.
         rest: The row of the piece from which another task must resume, or None if the piece is finished.
         seconds: The duration of the task.
-        skipped, warnings, divisions, columns, fallbacks: See `Diagnostics`.
+        skipped, divisions, columns, fallbacks: See `Diagnostics`.
         leftovers: What the task has left for each step, in their order, if it has ended at a cutoff.
         files: Where the files of those rows begin.
     """
@@ -67,7 +67,6 @@ class TaskResult:
     rest: int | None
     seconds: float
     skipped: Sequence[tuple[int | None, SkippedRecord]] = ()
-    warnings: Sequence[tuple[str, str]] = ()
     divisions: Sequence[tuple[int, str, bool]] = ()
     columns: ColumnReports = field(default_factory=dict)
     fallbacks: Sequence[tuple[str, str]] = ()
@@ -248,7 +247,6 @@ def run_chain(
         source.rest,
         seconds,
         diagnostics.skipped,
-        diagnostics.warnings,
         [*diagnostics.divisions],
         diagnostics.columns,
         [*diagnostics.fallbacks.items()],

@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from zmesh.data._engine.base.aliases import Table
-from zmesh.data._engine.base.task_context import TaskContext
+from zmesh.data._engine.base.task_context import TaskContext, collect_diagnostics
 from zmesh.data._engine.execution.dependencies import modules_to_preload
 from zmesh.data._engine.execution.pipeline import Pipeline
 from zmesh.data._engine.execution.settings import (
@@ -36,6 +36,7 @@ from zmesh.data._engine.plan import (
     Read,
     Union,
     inputs_of,
+    known_columns,
     task_cpus,
     with_inputs,
 )
@@ -253,6 +254,7 @@ def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Itera
 def _join_pieces(node: JoinNode, settings: RunSettings) -> Iterator[Piece]:
     """Yield the pieces of a join. If one side is small, the tasks that read the other join it without storing it."""
     inputs: list[Iterable[Block]] = [_execute(child, settings, allow_few_blocks=True) for child in node.inputs]
+    settings.join_columns.update(name for child in node.inputs for name in known_columns(child) or ())
     joining = replace(node.join, block_bytes=settings.block_bytes)
     side = streamed_joins.choose_side(node)
     if side is not None:
@@ -274,7 +276,7 @@ def _infer_schema(node: Read, inference: SchemaInference, settings: RunSettings,
     inference.refresh()
     while scans := inference.pending_scans(sizes):
         if inference.is_small:
-            with node.warnings.collecting():
+            with collect_diagnostics():
                 tables = [table for piece in scans for table in piece.load()]
         else:
             pipeline = Pipeline(iter(scans), chains, settings, None, node, may_skip=False, keeps_order=True)

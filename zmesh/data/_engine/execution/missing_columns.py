@@ -4,11 +4,10 @@ After a user function, a task cannot tell a rare column from a misspelled one. I
 the driver withholds all output until some task has seen the column.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 import pyarrow as pa
 
-from zmesh._base.log import warn
 from zmesh.data._engine.base.aliases import Frame, Table
 from zmesh.data._engine.base.task_context import ColumnReports, column_reports
 from zmesh.data._engine.computation import kernels
@@ -48,20 +47,17 @@ class ColumnTracker:
         """Add the report of a task."""
         self._reports |= {key: present for key, present in reports.items() if self._reports.get(key, ()) is not None}
 
-    def check(self, has_unknown_columns: bool) -> None:
+    def check(self, declared: Container[str]) -> None:
         """Call `require` for each column that no task has seen."""
         for (_, name), present in sorted(self._reports.items(), key=lambda item: item[0][0]):
             if present is not None:
-                require(present, [name], has_unknown_columns)
+                require(present, [name], declared)
 
 
-def require(present: list[str], names: Iterable[str], has_unknown_columns: bool) -> None:
-    """Raise KeyError for a missing column, or only warn if it may belong to the empty side of a join."""
-    if not has_unknown_columns:
-        blocks.check_names(present, names)
-    for name in names:
-        if name not in present:
-            warn(
-                "data.unknown_column",
-                f"the column {name!r} was read as null, because one side of a join has no rows to show its columns",
-            )
+def require(present: list[str], names: Iterable[str], declared: Container[str]) -> None:
+    """Raise KeyError for a missing column, unless the plan has declared it for a side of a join that has no rows."""
+    try:
+        blocks.check_names(present, [name for name in names if name not in declared])
+    except KeyError as error:
+        error.add_note("zmesh.data: if a function that may get no rows makes this column, add select_columns after it")
+        raise

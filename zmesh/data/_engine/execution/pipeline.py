@@ -12,7 +12,7 @@ from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.execution.chain import TaskResult
 from zmesh.data._engine.execution.handover import CUTOFF_S, Handover
 from zmesh.data._engine.execution.missing_columns import ColumnTracker
-from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, OperatorStats, SourceWarnings
+from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, OperatorStats
 from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
@@ -92,7 +92,7 @@ class Pipeline:
     ) -> None:
         self._chains, self._columns = chains, [ColumnTracker() for _ in chains]
         self._pieces, self._settings, self._source_name = pieces, settings, source.name if source else ""
-        self._warnings, self._may_skip = source.warnings if source else SourceWarnings(), may_skip
+        self._may_skip = may_skip
         row_limits = [None] * (len(chains) - 1) + [rows_max]  # the limit applies only to the output of the last chain
         self._workers = [
             (ActorPool if chain.resources.pool else TaskPool)(chain, settings, row_limit)
@@ -155,7 +155,7 @@ class Pipeline:
                     ready = self._settings.wait([*self._calls, *startup_refs])
                     self._update_stats()
             for tracker in self._columns:
-                tracker.check(self._settings.has_unknown_columns)
+                tracker.check(self._settings.join_columns)
             yield from withheld
         except GeneratorExit:
             timeout_s = 0
@@ -282,8 +282,6 @@ class Pipeline:
             self._workers[assignment.stage].done(ref, result)
             self._check_divisions(result)
             self._columns[assignment.stage].add(result.columns)
-            for warning in result.warnings:
-                self._warnings.log(*warning)
             for row, record in result.skipped:
                 self._settings.report.skipped[id(self), assignment.stage, assignment.number, row, *record.values()] = (
                     record

@@ -1,8 +1,7 @@
 """Execution statistics, and their display in the status line, the dashboard and `Dataset.stats()`."""
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -10,7 +9,7 @@ from zmesh._base.log import warn
 from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
 from zmesh.data._engine.base.aliases import SkippedRecord
-from zmesh.data._engine.base.task_context import SKIPPED_MAX, WARNINGS_MAX, collect_diagnostics
+from zmesh.data._engine.base.task_context import SKIPPED_MAX
 from zmesh.data._engine.execution.chain import TaskResult
 from zmesh.data._engine.tables.pieces import Block
 from zmesh.util.metrics import Gauge
@@ -21,29 +20,6 @@ OPERATORS_MAX = 100  # the most operators that a driver publishes, because a pro
 
 _tasks = Gauge("zmesh_data_tasks", "Tasks of an operator of datasets.", tag_keys=("operator", "state"))
 _published_operators: dict[str, None] = {}  # an ordered set
-
-
-class SourceWarnings:
-    """Limits the warnings about one source, each of whose files may have the same problem."""
-
-    def __init__(self) -> None:
-        self._logged: dict[str, set[str]] = {}  # {name: messages}
-
-    def log(self, reader_warning: str, message: str) -> None:
-        """Give the warning with this name, unless WARNINGS_MAX others with that name have been given."""
-        logged = self._logged.setdefault(reader_warning, set())
-        if message not in logged and len(logged) < WARNINGS_MAX:
-            logged.add(message)
-            ending = " (further warnings like this are omitted)" * (len(logged) == WARNINGS_MAX)
-            warn(reader_warning, message + ending, key=message)
-
-    @contextmanager
-    def collecting(self) -> Iterator[None]:
-        """Collect the warnings of file readers in this thread, and log them on exit."""
-        with collect_diagnostics() as diagnostics:
-            yield
-        for name, message in diagnostics.warnings:
-            self.log(name, message)
 
 
 @dataclass(slots=True)

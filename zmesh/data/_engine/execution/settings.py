@@ -44,7 +44,7 @@ class RunSettings:
         part_bytes: Larger inputs are partitioned before they are sorted, grouped or joined.
         is_followed: A consumer processes blocks while others are being computed.
         errors_left: The number of tasks that may still fail and have their output dropped; negative for no limit.
-        has_unknown_columns: One side of a join had no rows, and so no columns.
+        join_columns: The columns that the plan names for the sides of its joins. A side without rows may lack them.
         report: The statistics of the execution.
         task_cpus: The most CPUs that any task of the plan, or downstream of it, requests.
         modules: The modules to preload in workers, for the part of the plan examined so far.
@@ -80,7 +80,7 @@ class RunSettings:
         self.block_bytes = max(1, min(context.target_max_block_size or block_bytes_max, block_bytes_max))
         self.part_bytes = max(1, min(PART_BYTES, block_bytes_max))
         self.keeps_order = context.execution_options.preserve_order
-        self.has_unknown_columns = False
+        self.join_columns: set[str] = set()
         self.errors_left = context.max_errored_blocks
         self.report = report or RunStats()
         self.report.show_progress = context.enable_progress_bars and sys.stderr.isatty()

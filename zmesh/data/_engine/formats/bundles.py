@@ -1,7 +1,7 @@
 """Parses small text files of the same layout as one, because the fixed cost of a file exceeds that of its rows.
 
-This never changes a result. Only files with one row per line are bundled, and if a bundle causes any error or
-warning, its files are read separately.
+This never changes a result. Only files with one row per line are bundled, and if a bundle causes any error,
+its files are read separately.
 """
 
 import itertools
@@ -66,7 +66,7 @@ def _member(form: Format, file: File, span: Span) -> _Member:
         stored.decode()
     except (OSError, UnicodeDecodeError):
         return _Member(file, span)
-    if b"\0" in stored or b"\n" not in stored or streams.compression_of(file, stored):
+    if b"\0" in stored or b"\n" not in stored or streams.compression_of(file):
         return _Member(file, span)
     lines = stored if stored.endswith(b"\n") else stored + b"\n"
     return _Member(file, span, form.classify(lines), stored, lines)
@@ -99,7 +99,7 @@ def _parse(form: Format, members: Sequence[_Member], parse: Callable[[File], Any
     has_changed = any(
         member.file.layout not in (None, detected) for member, detected in zip(members, layouts, strict=True)
     )
-    return None if diagnostics.skipped or diagnostics.warnings or has_changed else (result, layouts)
+    return None if diagnostics.skipped or has_changed else (result, layouts)
 
 
 def read(

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import Any, Literal
 
-from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import File, without_compression
 from zmesh.data._engine.formats.streams import Storage
 from zmesh.data._engine.tables import blocks
+from zmesh.exceptions import ConfigError
 
 DELIMITERS = (",", ";", "\t", "|")
 SAMPLE_LINES, SAMPLE_BYTES = 200, 1 << 20
@@ -42,6 +42,7 @@ class Options:
     skip_empty_rows: bool | None = None
     column_types: Mapping[str, Any] = field(default_factory=dict)
     ragged_rows: str = "error"
+    has_parse_options: bool = False
 
     def declared_type(self, name: str, default: Any = None) -> Any:
         """Return the type that the user gave for a column, whose name files may spell in another case."""
@@ -148,13 +149,14 @@ def detect(file: File, options: Options) -> Dialect:
 
     Raises:
         ValueError: It is not a text file, or exceeds a limit.
+        ConfigError: It is ambiguous. Unlike other errors, that is never skipped.
     """
     storage = streams.probe(file, options.encoding)
     source = _lines(file, storage)
     skipped = options.skip_rows or 0
     offset = storage.start + sum(map(len, itertools.islice(source, skipped)))
     raw = _sample(source)
-    lines = [_decoded(line, file, storage) for line in raw]
+    lines = [_decoded(line, storage) for line in raw]
 
     delimiters = options.delimiters
     if without_compression(file.path).endswith((".tsv", ".tab")) and "\t" in delimiters:
@@ -188,7 +190,7 @@ def detect(file: File, options: Options) -> Dialect:
         data_start=offset,
         data_line=skipped + header_lines + 1,
         skip_rows=skipped + header.start,
-        decimal=options.decimal or (_decimal(body, file) if delimiter == ";" else "."),
+        decimal=options.decimal or (_decimal(body) if delimiter == ";" else "."),
         is_padded=has_header and len(names) > 1 and _is_padded(header),
         quotes_text=quotes_text,
         has_bare_nulls=bool(quoted) and all(map(_BARE_VALUE.fullmatch, bare)),
@@ -253,10 +255,8 @@ def _sample(source: Iterator[bytes]) -> list[bytes]:
     return lines
 
 
-def _decoded(line: bytes, file: File, storage: Storage) -> str:
-    if storage.encoding is None or storage.is_transcoded:
-        return streams.to_utf8(line, file, storage).decode()
-    return line.decode(storage.encoding, "replace")
+def _decoded(line: bytes, storage: Storage) -> str:
+    return line.decode("utf-8" if storage.is_transcoded else storage.encoding or "utf-8", "replace")
 
 
 def _quoted_numbers(names: Sequence[str], rows: Sequence[Record], quote: str) -> tuple[str, ...]:
@@ -346,9 +346,7 @@ def _find_table(
         chosen = next(fitting, default)
         for other in fitting:
             if _regularity(tables[other]) >= REGULAR_FRACTION:
-                record_warning(
-                    "data.delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter="
-                )
+                raise ConfigError(f"{file.path} may be separated by {chosen!r} or by {other!r}; pass delimiter=")
         return chosen, tables[chosen]
 
     titles = {candidate: title_rows(rows) if options.skip_rows is None else 0 for candidate, rows in tables.items()}
@@ -358,24 +356,16 @@ def _find_table(
         chosen = max(regular, key=lambda candidate: len(bodies[candidate][0].fields))
         for other in regular:
             if other != chosen and not titles[other]:
-                record_warning(
-                    "data.delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter="
-                )
+                raise ConfigError(f"{file.path} may be separated by {chosen!r} or by {other!r}; pass delimiter=")
     else:
         chosen = max(bodies, key=lambda candidate: (_regularity(bodies[candidate]), len(bodies[candidate][0].fields)))
         if not _regularity(bodies[chosen]) and len(delimiters) > 1:
             _check_other_delimiters(lines, delimiters, options, file)
             return _single_column_table(tables, default, options, file)
-    if titles[chosen]:
-        count = bodies[chosen][0].start
-        record_warning(
-            "data.title",
-            f"{file.path}: skipped a title or comment above the header in line {count + 1}; "
-            f"pass skip_rows={count} to confirm that, or skip_rows=0 to keep it",
-        )
-    elif options.skip_rows is None:
-        check_title(bodies[chosen], file)
-    check_names(bodies[chosen], file)
+    if options.skip_rows is None:
+        if not titles[chosen]:
+            check_title(bodies[chosen], file)
+        check_names(bodies[chosen], file)
     return chosen, bodies[chosen]
 
 
@@ -392,15 +382,14 @@ def _regularity(rows: Sequence[Record]) -> float:
 
 
 def _check_other_delimiters(lines: Sequence[str], tried: Sequence[str], options: Options, file: File) -> None:
-    """Warn if a file of one column fits a delimiter that `parse_options` has ruled out."""
+    """Raise a ConfigError if a file of one column fits a delimiter that `parse_options` has ruled out."""
     for other in DELIMITERS:
         if other not in tried:
             rows = [row for row in records(lines, other, options.parsing.quote_char) if _has_content(row, options)]
             if rows and _regularity(rows) >= REGULAR_FRACTION:
-                record_warning(
-                    "data.delimiter",
+                raise ConfigError(
                     f"{file.path} seems to be separated by {other!r}, but parse_options has a comma; "
-                    f"pass delimiter={other!r}",
+                    f"pass delimiter={other!r}, or delimiter=',' for a single column"
                 )
 
 
@@ -412,31 +401,28 @@ def _single_column_table(
     if default == "," and any(len(row.fields) > 1 for row in rows):
         if all(re.fullmatch(r"-?\d+(,\d+)?", ",".join(row.fields)) for row in rows[1:]):
             if options.decimal is None and (below := _table_below(rows, 1)):
-                record_warning(
-                    "data.delimiter",
-                    f"{file.path} was read as one column with decimal commas; pass decimal=',' to confirm that, "
+                raise ConfigError(
+                    f"{file.path} may have one column with decimal commas; pass decimal=',' to confirm that, "
                     f"or skip_rows={below.start} if its first line is a title above two columns",
                 )
             return ";", [replace(row, fields=[",".join(row.fields)]) for row in rows]
         return default, rows
     for other, split in tables.items():
         if below := _table_below(split, 2):
-            record_warning(
-                "data.delimiter",
-                f"{file.path} was read as one column; if it begins with a title, "
-                f"pass skip_rows={below.start} and delimiter={other!r}",
+            raise ConfigError(
+                f"{file.path} has no delimiter in its first line; if that is a title, pass skip_rows={below.start} "
+                f"and delimiter={other!r}, or else delimiter={default!r} for a single column"
             )
-            return default, rows
     if options.skip_rows is None:
         check_title(rows, file)
-    check_names(rows, file)
+        check_names(rows, file)
     if " " in rows[0].fields[0].strip() and len(rows) > 1:
         widths = {len(row.fields[0].split()) for row in rows}
         has_quoted_names = re.fullmatch(r'"[^"]*"( +"[^"]*")+', rows[0].fields[0].strip())
         if has_quoted_names or (len(widths) == 1 and any(map(_VALUE.fullmatch, rows[1].fields[0].split()))):
-            record_warning(
-                "data.delimiter",
-                f"{file.path} was read as one column; pass delimiter=' ' if spaces separate its values",
+            raise ConfigError(
+                f"{file.path} may be separated by spaces; pass delimiter=' ', or delimiter={default!r} for a single "
+                "column"
             )
     return default, rows
 
@@ -521,19 +507,19 @@ def _labels_numeric_column(header: Record, rows: Sequence[Record]) -> bool:
 
 
 def check_title(rows: Sequence[Record], file: File) -> None:
-    """Warn if the first row may be a title."""
+    """Raise a ConfigError if the first row may be a title."""
     if len(rows) < 2:
         return
     names = rows[0].cells
     if len(names) > 2 and names[0] and not any(names[1:]):
-        record_warning(
-            "data.title", f"{file.path}: only the first column has a name; if that line is a title, pass skip_rows="
+        raise ConfigError(
+            f"{file.path}: line {rows[0].start + 1} names only the first column; if it is a title, pass "
+            f"skip_rows={rows[1].start}, or else skip_rows={rows[0].start}"
         )
-    elif not _is_written_header(rows[0]) and (later := later_header(rows)):
-        record_warning(
-            "data.title",
-            f"{file.path}: line {rows[0].start + 1} was read as the header; if that is line "
-            f"{later.start + 1}, pass skip_rows={later.start}, or else skip_rows=0",
+    if not _is_written_header(rows[0]) and (later := later_header(rows)):
+        raise ConfigError(
+            f"{file.path}: the header may be line {rows[0].start + 1} or line {later.start + 1}; pass "
+            f"skip_rows={rows[0].start} or skip_rows={later.start}"
         )
 
 
@@ -543,10 +529,11 @@ def has_only_words(row: Record) -> bool:
 
 
 def check_names(rows: Sequence[Record], file: File, advice: str = _NO_HEADER_ADVICE) -> None:
-    """Warn if the header may be the first row of data."""
+    """Raise a ConfigError if the header may be the first row of data."""
     if not _is_written_header(rows[0]) and resembles_data(rows[0], rows[1:]):
-        record_warning(
-            "data.header", f"{file.path}: the header looks like a row of data; if the file has no header, {advice}"
+        raise ConfigError(
+            f"{file.path}: the header in line {rows[0].start + 1} looks like a row of data; if the file has no header, "
+            f"{advice}, or else pass skip_rows={rows[0].start}"
         )
 
 
@@ -605,19 +592,8 @@ def later_header(rows: Sequence[Record]) -> Record | None:
     )
 
 
-def _decimal(rows: Sequence[Record], file: File) -> str:
+def _decimal(rows: Sequence[Record]) -> str:
     """Return the decimal mark of a file with semicolons."""
     numbers = [cell for row in rows for cell in row.cells if re.fullmatch(r"-?\d+[.,]\d+", cell)]
     clear = [cell for cell in numbers if not re.fullmatch(AMBIGUOUS_NUMBER, cell)]
-    mark = "," if any("," in cell for cell in clear or numbers) else "."
-    if numbers and not clear:
-        record_warning("data.decimal", decimal_warning(file.path, next(cell for cell in numbers if mark in cell)))
-    return mark
-
-
-def decimal_warning(path: str, number: str) -> str:
-    """Return the warning for an `AMBIGUOUS_NUMBER` that was read as a fraction."""
-    return (
-        f"{path}: {number[-4]!r} in {number} was read as a decimal mark, not as a thousands separator; "
-        "pass decimal= to confirm or change that"
-    )
+    return "," if any("," in cell for cell in clear or numbers) else "."

@@ -2,7 +2,6 @@
 
 import copy
 import itertools
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,7 +11,7 @@ import pyarrow as pa
 
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.base.lazy_modules import pc
-from zmesh.data._engine.base.task_context import record_skipped, record_warning
+from zmesh.data._engine.base.task_context import record_skipped
 from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.formats import csv_dialect, csv_quotes, csv_types, files, streams
 from zmesh.data._engine.formats.csv_dialect import BLANKS, Dialect, Options
@@ -21,8 +20,6 @@ from zmesh.data._engine.formats.files import Span
 from zmesh.data._engine.formats.paths import File, changed_error
 from zmesh.data._engine.tables import blocks
 from zmesh.exceptions import ConfigError
-
-_TOTAL = re.compile(r"(grand )?totals?:?|sum:?|summe:?|gesamt\w*:?", re.IGNORECASE)
 
 
 class _Rows:
@@ -34,7 +31,10 @@ class _Rows:
         is_cut_in_quotes: The range ends inside a quoted value, so the next range does not begin with a row.
     """
 
-    def __init__(self, options: Options, file: File, dialect: Dialect, span: Span, *, ends_row: bool) -> None:
+    def __init__(
+        self, options: Options, file: File, dialect: Dialect, span: Span, *, ends_row: bool, is_scan: bool = False
+    ) -> None:
+        self._is_scan = is_scan  # its range may begin inside a quoted value
         self._options, self._file, self._dialect, self._span = options, file, dialect, span
         self._ends_row = ends_row or span.end is None or span.end >= file.size
         self._is_first = span.start <= dialect.data_start
@@ -51,20 +51,6 @@ class _Rows:
             self._text, self._row_lines = streams.to_utf8(checked.text, self._file, storage), None
             if self._text:
                 yield self._table(names)
-        if self._span.end is None or self._span.end >= self._file.size:
-            self._check_last_row()
-
-    def _check_last_row(self) -> None:
-        """Warn of a row of totals, which would be counted twice."""
-        delimiter = self._dialect.delimiter
-        lines = self._text[-4096:].decode(errors="replace").splitlines()
-        lines = [line for line in lines[len(self._text) > 4096 :] if line.strip(BLANKS + delimiter)]
-        if lines and ends_in_totals([[cell.strip(' "') for cell in line.split(delimiter)] for line in lines]):
-            record_warning(
-                "data.totals",
-                f"{self._file.path}: the last row seems to hold totals, and was read like the others; "
-                f"remove it from the file: {blocks.short_repr(lines[-1])}",
-            )
 
     def _checked_chunks(self, size: int | None) -> Iterator[csv_quotes.CheckedChunk]:
         dialect, parsing = self._dialect, self._options.parsing
@@ -100,26 +86,20 @@ class _Rows:
             shown = text[start : start + 60].splitlines()[0].decode(errors="replace")
             advice = "close it, or pass parse_options=pyarrow.csv.ParseOptions(quote_char=False)"
             self.reject(line, f"the quote that opens {shown!r} is not closed", advice)
-        if checked.has_doubtful_escapes:
-            record_warning(
-                "data.backslash",
-                f"{self._file.path}: backslashes were read as escapes only in some quoted values; if they are "
-                "escapes everywhere, pass parse_options=pyarrow.csv.ParseOptions(escape_char='\\\\')",
+        if self._is_scan:
+            return
+        if checked.has_doubtful_escapes and not self._options.has_parse_options:
+            raise ConfigError(
+                f"{self._file.path}: some backslashes seem to be escapes; if all are, pass "
+                "parse_options=pyarrow.csv.ParseOptions(escape_char='\\\\'), or else escape_char=False"
             )
-        for start in checked.stray[:1]:
-            record_warning(
-                "data.quote",
-                f"{self._file.path}: the lines in quotes near byte {self._offset + start:,} were read as separate "
-                "rows; pass parse_options=pyarrow.csv.ParseOptions(quote_char=False) to confirm that, or "
-                "newlines_in_values=True if they are one value",
-            )
-        for start in checked.suspicious[:1]:
+        for start in [*checked.stray, *checked.suspicious]:
             shown = text[start : start + 60].decode(errors="replace")
-            record_warning(
-                "data.quote",
-                f"{self._file.path}: the quoted value {shown!r} near byte {self._offset + start:,} holds "
-                "lines that look like rows; pass parse_options=pyarrow.csv.ParseOptions(quote_char=False) if the "
-                "quote is a stray one, or newlines_in_values=True if not",
+            line = streams.line_at(self._file, self._dialect.storage, self._offset + start)
+            raise ConfigError(
+                f"{self._file.path}, line {line}: the quoted value {shown!r} holds lines that look like rows; pass "
+                "parse_options=pyarrow.csv.ParseOptions(quote_char=False) if the quote is a stray one, or "
+                "newlines_in_values=True if not"
             )
 
     def reject(self, line: int, problem: str, advice: str) -> None:
@@ -162,10 +142,13 @@ class _Rows:
             is_empty = _blank_rows(table if table.num_columns == len(all_names) else self._parse(all_names, all_names))
             if self._options.skip_empty_rows or not dialect.quotes_text:
                 is_dropped = is_empty
-            if self._options.skip_empty_rows is None and is_dropped.any():
-                advice = "pass skip_empty_rows=True to confirm that, or skip_empty_rows=False to keep them"
-                record_warning("data.empty_rows", f"{self._file.path}: empty rows were skipped; {advice}")
         self._kept_rows = None
+        may_repeat = len(dialect.names) > 1 and self._options.declared_type(dialect.names[0]) is None
+        if may_repeat and _header_rows(table, dialect.names).any():
+            for row in np.flatnonzero(_header_rows(self._parse(all_names, all_names), dialect.names)).tolist():
+                advice = f"remove it, or pass column_types={{{dialect.names[0]!r}: str}} to read it as a row"
+                self.reject(self.line_of(row), "the header is repeated", advice)
+                is_dropped[row] = True
         if dialect.has_trailing_delimiter and self._options.ragged_rows != "truncate":
             for row in np.flatnonzero(~_blank_rows(table.select([all_names[-1]]))).tolist():
                 self.reject(
@@ -267,21 +250,6 @@ class _Rows:
             self.reject(line, problem, advice)
 
 
-def ends_in_totals(rows: Sequence[Sequence[str]]) -> bool:
-    """Return whether the last row is labeled as a total, or is the only unlabeled row and reaches the column sums."""
-    *above, last = rows
-    if _TOTAL.fullmatch(next(filter(None, last), "")):
-        return "" in last or any(re.search(r"\d", cell) for cell in last)
-    if last[0] or len(above) < 2 or not all(row[0] and len(row) == len(last) for row in above):
-        return False
-    filled = [column for column in zip(*rows, strict=True) if column[-1]]
-    try:
-        columns = [[float(cell.replace(",", ".") or 0) for cell in column] for column in filled]
-    except ValueError:
-        return False
-    return bool(columns) and all(abs(total) >= 0.999 * abs(sum(parts)) > 0 for *parts, total in columns)
-
-
 def _cells(column: Any) -> Any:
     return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
 
@@ -294,6 +262,21 @@ def _blank_rows(table: Table) -> Any:
         if not is_blank.any():
             break
     return is_blank
+
+
+def _header_rows(table: Table, names: Sequence[str]) -> Any:
+    """Return for each row whether its cells equal the names of their columns."""
+    is_header = np.ones(len(table), bool)
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        if name in names:
+            is_header &= csv_types.lengths(_cells(column)) == len(name.encode())
+            if not is_header.any():
+                break
+            rows = np.flatnonzero(is_header)
+            is_equal = pc.equal(_cells(column).take(arrow_numpy.array(rows)), arrow_numpy.scalar(name))
+            is_header = np.zeros(len(table), bool)
+            is_header[rows[arrow_numpy.to_numpy(pc.indices_nonzero(is_equal))]] = True
+    return is_header
 
 
 @dataclass
@@ -313,9 +296,8 @@ class Scan:
 
 
 def classify(options: Options, lines: bytes) -> tuple[bytes, bool] | None:
-    """See `bundles.Format`. A file that may end in totals is read separately, because it gets a warning."""
-    label = lines[lines.rfind(b"\n", 0, -1) + 1 :].partition(b",")[0].strip(b' "').decode()
-    return csv_dialect.plain_layout(lines, options) if label and not _TOTAL.fullmatch(label) else None
+    """See `bundles.Format`."""
+    return csv_dialect.plain_layout(lines, options)
 
 
 def scan(options: Options, file: File, span: Span, size: int | None = None, chunks: int | None = None) -> Scan:
@@ -326,8 +308,9 @@ def scan(options: Options, file: File, span: Span, size: int | None = None, chun
     )
     if not dialect.names:
         return result
-    rows, converter = _Rows(options, file, dialect, span, ends_row=False), Converter(options, dialect)
-    names = [name for name in dialect.names if options.declared_type(name) is None]
+    rows, converter = _Rows(options, file, dialect, span, ends_row=False, is_scan=True), Converter(options, dialect)
+    profiled = (None, pa.float32(), pa.float64()) if converter.may_be_ambiguous else (None,)
+    names = [name for name in dialect.names if options.declared_type(name) in profiled]
     with files.suppress_corruption():
         for table in itertools.islice(rows.tables(names, size), chunks):
             for name, column in zip(names, table.columns, strict=True):
@@ -375,10 +358,10 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
     rows, converter = _Rows(options, file, dialect, span, ends_row=not plan.is_guess), Converter(options, dialect)
     types, is_empty = [plan.types[columns[name]] for name in names], True
     for table in rows.tables(names):
-        if len(names) > 1 and _repeats_header(table):
-            record_warning(
-                "data.header", f"{file.path} repeats its header among the rows, which makes all columns text"
-            )
+        if plan.is_guess and is_empty and converter.may_be_ambiguous:
+            floats = (cells for cells, kind in zip(table.columns, types, strict=True) if pa.types.is_floating(kind))
+            if csv_types.ambiguous_number([converter.profile(_cells(cells)) for cells in floats]):
+                raise ConfigError(f"the decimal mark of {file.path} must be inferred from all rows")
         try:
             arrays = _converted(table, options, types, converter)
         except pa.ArrowInvalid:
@@ -386,28 +369,12 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
             arrays = _converted(table, options, types, converter)
         if any(array is None for array in arrays):
             raise changed_error(file)
-        for name, kind in zip(names, types, strict=True):
-            is_inferred_float = kind == pa.float64() and options.declared_type(name) is None
-            if is_inferred_float and (version := csv_types.find_version(_cells(table[name]))):
-                doubt = f"{version!r} and {version[:-1]!r} become equal, but may be versions"
-                record_warning(
-                    "data.number_column",
-                    f"{file.path}: column {name!r} is read as numbers: {doubt}; pass column_types=",
-                )
         is_empty = False
         yield pa.table(arrays, [columns[name] for name in names]) if names else table
     if rows.is_cut_in_quotes:
         raise ConfigError(f"{file.path} was split inside a quoted value")
     if is_empty:
         yield pa.table({columns[name]: pa.nulls(0) for name in names})
-
-
-def _repeats_header(table: Table) -> bool:
-    for name, column in zip(table.column_names, table.columns, strict=True):
-        is_as_long = csv_types.lengths(_cells(column)) == len(name.encode())
-        if not is_as_long.any() or not pc.equal(column, arrow_numpy.scalar(name)).combine_chunks().true_count:
-            return False
-    return True
 
 
 def _converted(table: Table, options: Options, types: Sequence[Any], converter: Converter) -> list[Any]:

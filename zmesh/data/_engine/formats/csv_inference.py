@@ -2,7 +2,7 @@
 
 import codecs
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -10,17 +10,17 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh._base.log import warn
 from zmesh._base.validation import as_integer
 from zmesh.data._engine.base.task_context import collect_diagnostics
 from zmesh.data._engine.formats import bundles, csv_dialect, files, streams
 from zmesh.data._engine.formats.csv_dialect import DELIMITERS, Dialect, Options
 from zmesh.data._engine.formats.csv_files import Plan, Scan, classify, read, scan
-from zmesh.data._engine.formats.csv_types import Profile
+from zmesh.data._engine.formats.csv_types import Profile, ambiguous_number
 from zmesh.data._engine.formats.inference import SMALL_FILES, SchemaInference
-from zmesh.data._engine.formats.paths import File, is_documentation, without_compression
+from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.pieces import Piece, SizeHints
+from zmesh.exceptions import ConfigError
 
 SAMPLE_BYTES = 256 << 10  # read to guess the types
 EXPLAINED_FILES = 5
@@ -75,6 +75,7 @@ def build_options(
         False if skip_empty_rows is None and not parsing.ignore_empty_lines else skip_empty_rows,
         parse_column_types(column_types),
         ragged_rows,
+        has_parse_options=parse_options is not None,
     )
 
 
@@ -94,35 +95,6 @@ def _arrow_type(name: str, kind: Any) -> Any:
     except (TypeError, ValueError, NotImplementedError):
         expected = "a pyarrow type, the name of one, or str, int, float or bool"
         raise ValueError(f"column_types[{name!r}] must be {expected}; got {kind!r}") from None
-
-
-def exclude_non_tables(options: Options, found: list[File]) -> list[File]:
-    """Drop the `.txt` and extensionless files that are documentation, or share no column with the CSV files."""
-    tables = [file for file in found if without_compression(file.path).endswith((".csv", ".tsv"))]
-    if len(tables) == len(found):
-        return found
-
-    def names(file: File) -> set[str]:
-        with collect_diagnostics():
-            dialect = files.try_read(partial(csv_dialect.detect, file, options))
-        return {name.casefold() for name in dialect.names} if dialect else set()
-
-    known_columns = set().union(*map(names, tables[:EXPLAINED_FILES]))
-    kept = {file.path for file in tables}
-    for file in found:
-        if (
-            file.path not in kept
-            and not is_documentation(file.path)
-            and (not known_columns or not file.size or known_columns & names(file))
-        ):
-            kept.add(file.path)
-    if excluded := [file.path for file in found if file.path not in kept and not is_documentation(file.path)]:
-        warn(
-            "data.skipped_files",
-            f"{len(excluded)} files do not look like the tables beside them, and were skipped; pass file_extensions= "
-            f"to read them: {', '.join(excluded[:EXPLAINED_FILES])}",
-        )
-    return [file for file in found if file.path in kept]
 
 
 class CsvInference(SchemaInference):
@@ -146,7 +118,7 @@ class CsvInference(SchemaInference):
 
     def _dialect(self, file: File) -> Dialect | None:
         if file.path not in self._dialects:
-            with self.warnings.collecting():
+            with collect_diagnostics():
                 self._dialects[file.path] = files.try_read(partial(csv_dialect.detect, file, self._options))
         return self._dialects[file.path]
 
@@ -176,8 +148,10 @@ class CsvInference(SchemaInference):
                 file for file in pending if any(scan.is_cut_in_quotes for scan in self._scans.get(file.path, ()))
             ]
         if not pending:
-            self._plan = self._merge(self._scans)
-            self._warn_of_ambiguities(self._scans, self._plan)
+            plan = self._merge(self._scans)
+            check_headers({path: scans[0].dialect.names for path, scans in self._scans.items()})
+            self._check_decimal_marks(plan)
+            self._plan = plan
             return []
         piece_size = files.piece_bytes(sum(file.size for file in self.found), self.wanted, sizes)
         cut = (lambda *_: None) if self._is_scanned else self._split_offsets
@@ -219,35 +193,22 @@ class CsvInference(SchemaInference):
                     profiles[name] = profiles[name] & profile if name in profiles else profile
         return profiles
 
-    def _warn_of_ambiguities(self, scans: Mapping[str, Sequence[Scan]], plan: Plan) -> None:
-        source, wanted = files.describe_files(self.found) if self.found else "", {*plan.wanted}
-        has_parsers = bool(self._options.converting.timestamp_parsers)
-        for name, profile in self._profiles(scans, plan.spellings).items():
-            if name in wanted and (advice := profile.advice(has_timestamp_parsers=has_parsers)):
-                self.warnings.log("data.text_column", f"{source}: column {name!r} is read as text: {advice}")
-            if name in wanted and profile.doubt and profile.type != pa.string():
-                advice = f"{profile.doubt}; pass column_types= to choose a type"
-                self.warnings.log("data.number_column", f"{source}: column {name!r} is read as numbers: {advice}")
-        for path, ranges in scans.items():
-            profiles = [
-                (plan.spellings.get(name, name), profile) for part in ranges for name, profile in part.profiles.items()
+    def _check_decimal_marks(self, plan: Plan) -> None:
+        """Raise a ConfigError if no number shows whether a mark is a decimal mark or a thousands separator."""
+        for mark in ".,":
+            floats = [
+                (path, profile)
+                for path, scans in self._scans.items()
+                for result in scans
+                for name, profile in result.profiles.items()
+                if result.dialect.decimal == mark and pa.types.is_floating(plan.types[plan.spellings.get(name, name)])
             ]
-            numbers = [
-                profile.ambiguous
-                for name, profile in profiles
-                if profile.ambiguous and plan.types[name] == pa.float64()
-            ]
-            if numbers and not any(profile.has_decimal_point for _, profile in profiles):
-                self.warnings.log("data.decimal", csv_dialect.decimal_warning(path, numbers[0]))
-        for written, name in plan.spellings.items():
-            self.warnings.log(
-                "data.column_case", f"{source}: {written!r} and {name!r} differ only in case, and are one column"
-            )
-        first = next((file_scans[0].dialect.names for file_scans in scans.values() if file_scans[0].dialect.names), ())
-        shared = {name.casefold() for name in first}
-        for path, (first_scan, *_) in scans.items():
-            if first_scan.dialect.names and shared.isdisjoint(name.casefold() for name in first_scan.dialect.names):
-                self.warnings.log("data.header", f"{path} shares no column with the first file; does it have a header?")
+            if number := ambiguous_number([profile for _, profile in floats]):
+                path = next(path for path, profile in floats if profile.ambiguous)
+                raise ConfigError(
+                    f"{path}: the {mark!r} in {number} may be a decimal mark or a thousands separator; pass "
+                    "decimal='.' or decimal=',' to name the decimal mark"
+                )
 
     def _sample(self) -> dict[str, list[Scan]]:
         """Return a scan of the first rows of the first file."""
@@ -270,7 +231,6 @@ class CsvInference(SchemaInference):
         named = [*self._options.column_types, *self._options.converting.include_columns]
         if not plan.types or (len(self.found) > 1 and not known.issuperset(name.casefold() for name in named)):
             return None
-        self._warn_of_ambiguities(sample, plan)
         return self._pieces(replace(plan, is_guess=True), sizes, columns)
 
     def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
@@ -309,12 +269,35 @@ class CsvInference(SchemaInference):
 
     def describe(self) -> list[str]:
         """See `SchemaInference`."""
+        try:
+            return self._description()
+        except ConfigError as error:  # `repr` must not fail for an ambiguous file
+            return [str(error)]
+
+    def _description(self) -> list[str]:
         lines = [f"{file.path}: {self._dialect(file) or 'cannot be read'}" for file in self.found[:EXPLAINED_FILES]]
         if len(self.found) > EXPLAINED_FILES:
             lines.append(f"and {len(self.found) - EXPLAINED_FILES:,} more files")
-        plan = self._plan or self._merge(self._sample())
+        scans = self._scans if self._plan else self._sample()
+        plan = self._plan or self._merge(scans)
         columns = ", ".join(f"{name}: {plan.types[name]}" for name in plan.wanted)
-        return [*lines, f"columns{'' if self._plan else ' (from the first rows)'}: {columns}"]
+        lines.append(f"columns{'' if self._plan else ' (from the first rows)'}: {columns}")
+        has_parsers = bool(self._options.converting.timestamp_parsers)
+        for name, profile in self._profiles(scans, plan.spellings).items():
+            if plan.types[name] == pa.string() and (advice := profile.advice(has_timestamp_parsers=has_parsers)):
+                lines.append(f"column {name!r} is text: {advice}")
+        return lines
+
+
+def check_headers(headers: Mapping[str, Collection[str]]) -> None:
+    """Raise a ConfigError if a file shares no column with the first, given the names in each file."""
+    folded = [(path, {name.casefold() for name in names}) for path, names in headers.items() if names]
+    for path, names in folded[1:]:
+        if names.isdisjoint(folded[0][1]):
+            raise ConfigError(
+                f"{path} shares no column with {folded[0][0]}, so it may lack a header or be no table. Leave it out "
+                "with file_extensions= or partition_filter=, or read it separately and use union"
+            )
 
 
 def find_spellings(headers: Sequence[Sequence[str]]) -> dict[str, str]:

@@ -7,6 +7,7 @@ result does not depend on where files are split, or on the order of the chunks.
 import copy
 import decimal
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -53,9 +54,8 @@ class Profile:
         fits: Bit `n` is set if all values convert to `ORDER[n]`.
         example: A value that keeps a column of text from being converted.
         has_values: Some of the values are numbers, dates or the like, so the user may not expect text.
-        ambiguous: A number whose point may be a thousands separator.
-        has_decimal_point: Another number has a point that cannot be one.
-        doubt: Why the numbers may be codes.
+        ambiguous: A number whose decimal mark may be a thousands separator.
+        has_decimal_point: Another number has a mark that cannot be one.
     """
 
     fits: int = (1 << len(ORDER)) - 1
@@ -63,7 +63,6 @@ class Profile:
     has_values: bool = False
     ambiguous: str | None = None
     has_decimal_point: bool = False
-    doubt: str | None = None
 
     def __and__(self, other: "Profile") -> "Profile":
         return Profile(
@@ -72,7 +71,6 @@ class Profile:
             self.has_values or other.has_values,
             self.ambiguous or other.ambiguous,
             self.has_decimal_point or other.has_decimal_point,
-            self.doubt or other.doubt,
         )
 
     @property
@@ -96,6 +94,13 @@ class Profile:
         return None
 
 
+def ambiguous_number(profiles: Sequence[Profile]) -> str | None:
+    """Return a number such as 1.500 in these columns of floats, unless another shows that it has a decimal mark."""
+    if any(profile.has_decimal_point for profile in profiles):
+        return None
+    return next((profile.ambiguous for profile in profiles if profile.ambiguous), None)
+
+
 def _bits(*types: Any) -> int:
     return sum(1 << ORDER.index(kind) for kind in types)
 
@@ -113,7 +118,7 @@ class Converter:
         self._converting = user_options = options.converting
         self._decimal, self._is_decimal_given = dialect.decimal, options.decimal is not None
         self._accepts_both_marks = dialect.delimiter == ";" and options.decimal is None
-        self._may_group_by_points = dialect.delimiter != "," and dialect.decimal == "." and options.decimal is None
+        self.may_be_ambiguous = dialect.delimiter != "," and options.decimal is None
         self._has_default_nulls = user_options.null_values == ConvertOptions().null_values
         extra = ["\\N"] if self._has_default_nulls else []  # as MySQL and PostgreSQL write null
         words = [*user_options.null_values, *extra]
@@ -126,15 +131,16 @@ class Converter:
         self._booleans = arrow_numpy.array(self._boolean_words).cast(pa.string())
 
     def profile(self, cells: Any) -> Profile:
-        """Return the types to which the cells convert without loss, and what is doubtful about them as numbers."""
+        """Return the types to which the cells convert without loss, and whether their decimal mark is certain."""
         profile = self._fitting(cells)
-        is_float = profile.type == pa.float64()
-        if is_float or (profile.type == pa.int64() and self._is_decimal_given):
-            profile = replace(profile, doubt=_doubt(self._values(cells[:CODE_ROWS]).drop_null().to_pylist()))
-        if is_float and self._may_group_by_points:
+        if profile.type in (pa.int64(), pa.float64()) and self._is_decimal_given:
+            numbers = self._values(cells[:CODE_ROWS]).drop_null().to_pylist()
+            if numbers and all(re.fullmatch(rf"{_OCTET}(\.{_OCTET}){{3}}", number) for number in numbers):
+                return TEXT  # IP addresses
+        if profile.type == pa.float64() and self.may_be_ambiguous:
             for sample in (cells[:PROBE_ROWS], cells):
                 values = self._values(sample)
-                values = values.filter(pc.match_substring(values, "."))
+                values = values.filter(pc.match_substring(values, self._decimal))
                 if pc.match_substring_regex(values, f"^{AMBIGUOUS_NUMBER}$").false_count:
                     return replace(profile, has_decimal_point=True)
             return replace(profile, ambiguous=values[0].as_py() if len(values) else None)
@@ -296,30 +302,6 @@ class Converter:
         reading = csv.ReadOptions(use_threads=False, block_size=text.size + 1, column_names=["v"])
         parsing = csv.ParseOptions(ignore_empty_lines=False, newlines_in_values=True)
         return csv.read_csv(pa.BufferReader(text), reading, parsing, converting)[0].combine_chunks()
-
-
-def _doubt(numbers: list[str]) -> str | None:
-    """Return a reason to suspect that these numeric strings are codes, or None."""
-    if numbers and all(re.fullmatch(rf"{_OCTET}(\.{_OCTET}){{3}}", number) for number in numbers):
-        return f"{numbers[0]!r} may be an IP address"
-    if numbers and all(re.fullmatch(r"\+\d{1,3}\.\d{6,}", number) for number in numbers):
-        return f"{numbers[0]!r} may be a phone number"
-    return None
-
-
-def find_version(cells: Any) -> str | None:
-    """Return a number such as 3.10 if 3.1 is among the cells too."""
-    data, starts, ends = _spans(cells)
-    if not len(data):
-        return None
-    rows = np.flatnonzero(data.take(ends - 1, mode="clip") == ord("0"))
-    rows = rows[(ends[rows] - starts[rows] > 3) & (data.take(ends[rows] - 3, mode="clip") == ord("."))]
-    rows = rows[data[ends[rows] - 2] != ord("0")]
-    if not len(rows) or not (is_short := data.take(ends - 2, mode="clip") == ord(".")).any():
-        return None
-    longer, shorter = cells.take(arrow_numpy.array(rows)), cells.filter(arrow_numpy.array(is_short))
-    both = longer.filter(pc.is_in(pc.utf8_slice_codeunits(longer, 0, -1), shorter.unique()))
-    return next((text for text in both.unique().to_pylist() if re.fullmatch(r"\d+\.\d0", text)), None)
 
 
 def _spans(cells: Any) -> tuple[Any, Any, Any]:

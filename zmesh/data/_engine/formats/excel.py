@@ -5,15 +5,15 @@ import io
 import itertools
 import re
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from zmesh.data._engine.base.task_context import record_warning
-from zmesh.data._engine.formats import csv_dialect, csv_files
+from zmesh.data._engine.formats import csv_dialect
 from zmesh.data._engine.formats.csv_dialect import Record
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.tables import blocks
+from zmesh.exceptions import ConfigError
 
 Rows = dict[int, dict[int, Any]]  # {row: {column: value}} without the empty cells, counted from 1
 _FORMAT_LITERAL = re.compile(r'"[^"]*"|\[[^]]*]|[\\_*].')  # text, colors, conditions and spacing in a number format
@@ -34,21 +34,24 @@ class SheetColumn(NamedTuple):
     zero_padded: dict[int, str]
 
 
-def read_columns(file: File, sheet_name: str | int | None, skip_rows: int | None) -> dict[str, SheetColumn]:
-    """Return the columns of a sheet by name."""
+def read_columns(
+    file: File, sheet_name: str | int | None, skip_rows: int | None, declared: Container[str]
+) -> dict[str, SheetColumn]:
+    """Return the columns of a sheet by name. `declared` has the case-folded names in `column_types`."""
     rows, last_integers, zero_padded = _values(file, sheet_name, skip_rows or 0)
     if not rows:
         return {}
     first = min(rows) if skip_rows is not None else _find_header(_records(rows, csv_dialect.SAMPLE_LINES), file)
     rows = {number: row for number, row in rows.items() if number >= first}
-    csv_dialect.check_names(_records(rows, csv_dialect.SAMPLE_LINES), file, "insert one")
-    if csv_files.ends_in_totals([row.cells for row in _records(dict([*rows.items()][1:][-100:] or rows), 100)]):
-        record_warning(
-            "data.totals", f"{file.path}: row {max(rows)} seems to hold totals, and was read like the others; remove it"
-        )
+    if skip_rows is None:
+        csv_dialect.check_names(_records(rows, csv_dialect.SAMPLE_LINES), file, "insert one")
     header, *body = rows.values()
-    if len(header) > 1 and header in body:
-        record_warning("data.header", f"{file.path} repeats its header among the rows, which makes all columns text")
+    first_name = str(next(iter(header.values()))).strip()
+    if len(header) > 1 and header in body and first_name.casefold() not in declared:
+        raise ConfigError(
+            f"{file.path}, row {[*rows][body.index(header) + 1]}: the header is repeated; remove it, or pass "
+            f"column_types={{{first_name!r}: str}} to read it as a row"
+        )
     columns = sorted({*itertools.chain.from_iterable(rows.values())})
     names = blocks.deduplicate_names(str(header.get(column, "")).strip() for column in columns)
     indexes = {number: index for index, number in enumerate([*rows][1:])}
@@ -77,9 +80,7 @@ def _values(
     zero_padded: dict[int, dict[int, str]] = {}
     doubtful = {}  # {(row, column): value} of the empty and zero cells, which may be uncalculated formulas
     for cell in _cells(file, content, sheet_name, skip_rows, data_only=True):
-        if cell.data_type == "e":
-            record_warning("data.cell_error", f"{file.path}: cells with the error {cell.value} were read as null")
-        elif cell.value is not None and str(value := _unescaped(cell.value)).strip():
+        if cell.data_type != "e" and cell.value is not None and str(value := _unescaped(cell.value)).strip():
             rows.setdefault(cell.row, {})[cell.column] = value
             if type(value) is int and not _shows_fractions(cell.number_format):
                 last_integers[cell.column] = cell.row
@@ -114,16 +115,12 @@ def _contains(content: bytes, part: str, pattern: bytes) -> bool:
         return any(re.search(pattern, archive.read(name)) for name in archive.namelist() if part in name.lower())
 
 
-def _check_formulas(cells: Iterator[Any], doubtful: dict[tuple[int, int], Any], file: File) -> None:
-    formulas = [cell for cell in cells if cell.data_type == "f" and (cell.row, cell.column) in doubtful]
-    advice = "save the file with Excel first"
-    for cell in formulas:
-        if doubtful[cell.row, cell.column] is None:
-            raise ValueError(f"{file.path}: the formula in {cell.coordinate} has no stored result; {advice}")
-    for cell in formulas[:1]:
-        record_warning(
-            "data.formula", f"{file.path}: the formula in {cell.coordinate} gives 0, but may be uncalculated; {advice}"
-        )
+def _check_formulas(cells: Iterator[Any], doubtful: Container[tuple[int, int]], file: File) -> None:
+    for cell in cells:
+        if cell.data_type == "f" and (cell.row, cell.column) in doubtful:
+            raise ValueError(
+                f"{file.path}: the formula in {cell.coordinate} has no stored result; save the file with Excel first"
+            )
 
 
 def _unescaped(value: Any) -> Any:
@@ -166,24 +163,17 @@ def _cells(
             sheet.reset_dimensions()  # some writers store wrong ones, which would cut off rows
             for row in sheet.iter_rows(min_row=skip_rows + 1):
                 yield from (cell for cell in row if hasattr(cell, "row"))
-    except (zipfile.BadZipFile, KeyError, SyntaxError) as error:
+    except (zipfile.BadZipFile, LookupError, SyntaxError, TypeError, AttributeError) as error:
         raise ValueError(f"{file.path} is damaged, encrypted or not in the .xlsx format: {error}") from None
 
 
-def _has_values(sheet: Any) -> bool:
-    sheet.reset_dimensions()  # some writers record wrong ones
-    return any(value is not None for row in sheet.iter_rows(values_only=True) for value in row)
-
-
 def _choose_sheet(sheets: Sequence[Any], name: str | int | None, file: File) -> Any:
+    if not sheets:
+        raise ValueError(f"{file.path} has no worksheet, or is in the Strict Open XML format; save it as plain .xlsx")
     titles = [sheet.title for sheet in sheets]
     if name is None:
         visible = [sheet.title for sheet in sheets if sheet.sheet_state == "visible"]
         name = visible[0] if visible else 0
-        if any(_has_values(sheet) for sheet in sheets if sheet.title in visible[1:]):
-            record_warning(
-                "data.sheet", f"{file.path} has the sheets {visible}, of which the first was read; pass sheet_name="
-            )
     for index, sheet in enumerate(sheets):
         if name in (index, sheet.title):
             return sheet
@@ -205,11 +195,9 @@ def _find_header(rows: Sequence[Record], file: File) -> int:
     header = rows[csv_dialect.title_rows(rows)]
     if header is rows[0]:
         header = _below_short_title(rows, file)
-    if header is rows[0]:
+    later = csv_dialect.later_header(rows)
+    if header is rows[0] and not (later is not None and _is_annotated_data(later, rows)):
         csv_dialect.check_title(rows, file)
-    else:
-        advice = f"pass skip_rows={header.start} to confirm that, or skip_rows=0 to keep it"
-        record_warning("data.title", f"{file.path}: skipped a title above the header in row {header.end}; {advice}")
     return header.end
 
 
@@ -229,7 +217,7 @@ def _below_short_title(rows: Sequence[Record], file: File) -> Record:
             return rows[index] if _starts_with_names(rows[index:]) else first
         if later is None and len(rows) > 1 and csv_dialect.has_only_words(rows[1]):  # like a pandas Series of text
             advice = f"if it is a title, pass skip_rows={first.end}, or else skip_rows={first.start}"
-            record_warning("data.title", f"{file.path}: row {first.end} was read as the header; {advice}")
+            raise ConfigError(f"{file.path}: row {first.end} names only one column; {advice}")
     if later is None or _width(later) <= _width(first) or _is_annotated_data(later, rows):
         return first
     if csv_dialect.is_table(rows[: rows.index(later)], later, later.start > rows[rows.index(later) - 1].end):

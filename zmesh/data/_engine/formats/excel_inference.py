@@ -15,7 +15,6 @@ import pyarrow as pa
 
 from zmesh.data._engine.base.aliases import Column, Table
 from zmesh.data._engine.base.lazy_modules import pc
-from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats import bundles, csv_inference, excel, files
 from zmesh.data._engine.formats.csv_dialect import Dialect
@@ -47,15 +46,12 @@ class _Cells:
     text: Profile | None = None
     fits_floats: bool = True
     shows_fractions: bool = True
-    zero_padded: str | None = None  # an integer that is displayed with leading zeros
 
     def __and__(self, other: "_Cells") -> "_Cells":
         text = self.text & other.text if self.text and other.text else self.text or other.text
         fits_floats = self.fits_floats and other.fits_floats
         shows_fractions = self.shows_fractions and other.shows_fractions
-        return _Cells(
-            self.types | other.types, text, fits_floats, shows_fractions, self.zero_padded or other.zero_padded
-        )
+        return _Cells(self.types | other.types, text, fits_floats, shows_fractions)
 
     @property
     def ambiguous(self) -> str | None:
@@ -113,18 +109,16 @@ def _describe(name: str, column: excel.SheetColumn) -> _Cells:
     types = {pa.string() if isinstance(kind, blocks.Objects) else kind for kind in kinds}
     integers = [*by_class.get(int, ()), *map(Decimal, filter(_LONG_INTEGER.fullmatch, strings))]
     fits_floats = all(-blocks.EXACT_MAX <= value <= blocks.EXACT_MAX for value in integers)
-    return _Cells(
-        frozenset(types), text, fits_floats, column.shows_fractions, min(column.zero_padded.values(), default=None)
-    )
+    return _Cells(frozenset(types), text, fits_floats, column.shows_fractions)
 
 
 def _scan(options: Options, file: File, span: files.Span = files.WHOLE) -> dict[str, _Cells]:
-    columns = excel.read_columns(file, options.sheet_name, options.skip_rows)
+    columns = excel.read_columns(file, options.sheet_name, options.skip_rows, options.column_types)
     return {name: _describe(name, column) for name, column in columns.items()}
 
 
-def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str, log: Any) -> _Plan:
-    """Return the plan for the scans of all workbooks, and pass its warnings to `log`."""
+def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str) -> _Plan:
+    """Return the plan for the scans of all workbooks."""
     spellings = csv_inference.find_spellings([tuple(scan) for scan in scans])
     merged: dict[str, _Cells] = {}
     for scan in scans:
@@ -133,26 +127,6 @@ def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str,
             merged[name] = merged.get(name, _Cells()) & cells
     if merged and (unknown := options.column_types.keys() - {name.casefold() for name in merged}):
         raise ConfigError(f"column_types has {min(unknown)!r}, but the columns of {source} are {[*merged]}")
-    for written, name in spellings.items():
-        log("data.column_case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
-    for name, cells in merged.items():
-        if name.casefold() in options.column_types or not cells.types:
-            continue
-        if cells.zero_padded and cells.type != pa.string():
-            reason = f"is read as numbers, so {cells.zero_padded} loses the leading zeros of its format"
-            log(
-                "data.leading_zeros",
-                f"{source}: column {name!r} {reason}; pass column_types={{{name!r}: str}} to keep them",
-            )
-        if cells.ambiguous:
-            reason = f"is read as text, as the point in {cells.ambiguous!r} may be a thousands separator"
-            log("data.text_column", f"{source}: column {name!r} {reason}; pass column_types= with float if it is not")
-        elif cells.type == pa.string():
-            reason = "is read as text, as no other type holds all its values; pass column_types= to choose one"
-            log("data.text_column", f"{source}: column {name!r} {reason}")
-        elif cells.text is not None:
-            reason = f"has cells of text, which became {cells.type} or null; pass column_types= to keep them"
-            log("data.number_column", f"{source}: column {name!r} {reason}")
     return _Plan(
         {name: options.column_types.get(name.casefold(), cells.type) for name, cells in merged.items()}, spellings
     )
@@ -180,11 +154,9 @@ def _convert(cells: excel.SheetColumn, name: str, kind: pa.DataType, file: File)
 
 def read(options: Options, plan: _Plan | None, file: File, span: files.Span = files.WHOLE) -> Iterator[Table]:
     """Yield the table of a workbook. Without a plan, the types are inferred from this workbook alone."""
-    columns = excel.read_columns(file, options.sheet_name, options.skip_rows)
+    columns = excel.read_columns(file, options.sheet_name, options.skip_rows, options.column_types)
     if plan is None:
-        plan = _merge(
-            options, [{name: _describe(name, column) for name, column in columns.items()}], file.path, record_warning
-        )
+        plan = _merge(options, [{name: _describe(name, column) for name, column in columns.items()}], file.path)
     values = {plan.spellings.get(name, name): column for name, column in columns.items()}
     if not values.keys() <= plan.types.keys():
         raise changed_error(file)
@@ -215,11 +187,8 @@ class ExcelInference(SchemaInference):
         """See `SchemaInference`."""
         by_path = dict(results)
         scans = {file.path: by_path[file.path] for file in self.found if by_path.get(file.path)}
-        self._plan = _merge(self._options, [*scans.values()], files.describe_files(self.found), self.warnings.log)
-        first = {name.casefold() for name in next(iter(scans.values()), ())}
-        for path, scan in scans.items():
-            if first.isdisjoint(name.casefold() for name in scan):
-                self.warnings.log("data.header", f"{path} shares no column with the first file; does it have a header?")
+        csv_inference.check_headers(scans)
+        self._plan = _merge(self._options, [*scans.values()], files.describe_files(self.found))
 
     def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
         """See `SchemaInference`."""

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh.data._engine.base.aliases import Table
-from zmesh.data._engine.base.task_context import is_collecting, record_skipped, record_warning, track_file
+from zmesh.data._engine.base.task_context import record_skipped, track_file
 from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats import streams
@@ -135,10 +135,8 @@ def with_extra(table: Table, file: File) -> Any:
     for name, value in file.extra.items():
         if name not in table.column_names:
             table = table.append_column(name, pa.repeat(arrow_numpy.scalar(value), len(table)))
-        elif name == "path" and is_collecting():
-            record_warning(
-                "data.ignored_option", "the files have a column 'path' of their own, so include_paths has no effect"
-            )
+        elif name == "path" and value == file.path:
+            raise ConfigError(f"{file.path} has a column 'path' of its own; omit include_paths, which would replace it")
     return table
 
 
@@ -227,9 +225,7 @@ def read_lines(encoding: str | None, drop_empty: bool, file: File, span: Span = 
 
 def read_bytes(file: File) -> Iterator[Any]:
     """Read the bytes of a file as one row. A file whose name says that it is compressed is decompressed."""
-    name = file.path.lower()
-    is_compressed = name.endswith((*COMPRESSED, ".br")) and not name.endswith(".zip")
-    compression = streams.compression_of(file, streams.first_bytes(file)) if is_compressed else None
+    compression = None if file.path.lower().endswith(".zip") else streams.compression_of(file)
     with streams.decompressed(file, compression) as stream:
         yield pa.table({"bytes": arrow_numpy.array([bytes(stream.read())])})
 

@@ -9,9 +9,8 @@ from typing import Any
 import pyarrow as pa
 
 from zmesh.data._engine.base.aliases import Table
-from zmesh.data._engine.base.task_context import collect_diagnostics, record_warning
+from zmesh.data._engine.base.task_context import collect_diagnostics
 from zmesh.data._engine.conversion import arrow_numpy
-from zmesh.data._engine.execution.report import SourceWarnings
 from zmesh.data._engine.formats import bundles, files
 from zmesh.data._engine.formats.files import Span, SplitFunction
 from zmesh.data._engine.formats.paths import File, refresh_files
@@ -39,7 +38,6 @@ class SchemaInference:
     def __init__(self, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
         self.found, self.wanted = refresh_files(found), wanted
         self.ordered = self.found if ordered is found else refresh_files(ordered)
-        self.warnings = SourceWarnings()
 
     @property
     def is_small(self) -> bool:
@@ -134,10 +132,8 @@ def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
 def _scan_all(
     scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]], form: bundles.Format
 ) -> Iterator[Any]:
-    with collect_diagnostics() as diagnostics:
+    with collect_diagnostics():  # the run reports what it skips
         results = list(bundles.scan(form, scan, group))
-    for name, message in diagnostics.warnings:
-        record_warning(name, message)
     yield pa.table({"result": arrow_numpy.array([pickle.dumps(results)])})
 
 

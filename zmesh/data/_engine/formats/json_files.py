@@ -6,7 +6,6 @@ Python's parser defines the result. Arrow's faster parser is used only for lines
 import copy
 import itertools
 import json
-import math
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,7 +15,7 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from zmesh.data._engine.base.task_context import collect_diagnostics, record_skipped, record_warning
+from zmesh.data._engine.base.task_context import collect_diagnostics, record_skipped
 from zmesh.data._engine.conversion.block_builder import from_rows, object_column
 from zmesh.data._engine.formats import files, json_types, streams
 from zmesh.data._engine.formats.files import Span
@@ -29,7 +28,6 @@ SCAN_BYTES = 1 << 20  # per chunk; Python parses a whole chunk if it has a new k
 SAMPLE_BYTES = 16 << 10  # parsed by Python for an initial schema, if an eighth of this was not enough
 _KINDS = {int: "a number", float: "a number", str: "a string", bool: "a boolean", list: "an array", dict: "an object"}
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
-_LARGE_EXPONENT = re.compile(r"[eE]\+?\d{3,}\s*[,}\]]")
 _SPACE = re.compile(r"[\s\ufeff\x1a\x1e]*")
 _DECODER = json.JSONDecoder(strict=False)
 
@@ -106,7 +104,7 @@ class _Lines:
         first = None
         for number, line in enumerate(self.text.splitlines()):
             try:
-                rows += [self._checked(row) for row in _objects(line.decode(), self.file)]
+                rows += [self._checked(row) for row in _objects(line.decode())]
             except (ValueError, RecursionError) as error:
                 if first is None and (self.offset <= self.storage.start or not self.file.skips):
                     first = streams.line_at(self.file, self.storage, self.offset)
@@ -160,33 +158,21 @@ def _skip_space(text: str, position: int) -> int:
     return space.end()
 
 
-def _objects(line: str, file: File) -> list[dict[str, Any]]:
+def _objects(line: str) -> list[dict[str, Any]]:
     rows, position = [], _skip_space(line, 0)
     while position < len(line):
         row, end = _DECODER.raw_decode(line, position)
-        rows.append(_as_row(row, line, position, end, file))
+        rows.append(_as_row(row, line, position, end))
         position = end if end == len(line) else _skip_space(line, end)
     return rows
 
 
-def _as_row(value: Any, text: str, start: int, end: int, file: File) -> dict[str, Any]:
+def _as_row(value: Any, text: str, start: int, end: int) -> dict[str, Any]:
     """Return a parsed value as a row whose strings are valid Unicode."""
     if type(value) is not dict:
         raise ValueError(f"a row must be an object; got {blocks.short_repr(value)}")
-    if _LARGE_EXPONENT.search(text, start, end):
-        numbers: list[str] = []
-        json.loads(text[start:end], strict=False, parse_float=numbers.append)
-        if any(math.isinf(float(number)) for number in numbers):
-            record_warning(
-                "data.number_range", f"{file.path}: a number beyond the range of float64 was read as infinity"
-            )
-    if _SURROGATE.search(text, start, end):
-        repaired, count = re.subn("[\ud800-\udfff]", "\ufffd", json.dumps(value, ensure_ascii=False))
-        if count:
-            record_warning(
-                "data.surrogate", f"{file.path}: half of a surrogate pair, such as a cut emoji, was replaced by U+FFFD"
-            )
-            return dict(json.loads(repaired))
+    if _SURROGATE.search(text, start, end):  # Arrow cannot hold half of a pair, such as a cut emoji
+        return dict(json.loads(re.sub("[\ud800-\udfff]", "\ufffd", json.dumps(value, ensure_ascii=False))))
     return value
 
 
@@ -268,8 +254,10 @@ class _Document:
             if not text.isascii():
                 text = streams.to_utf8(text.encode("latin-1"), replace(self._file, skips=False), self._storage).decode()
                 value = _DECODER.decode(text)
-            yield _as_row(value, text, 0, len(text), self._file), len(text)
+            yield _as_row(value, text, 0, len(text)), len(text)
         except ValueError as error:
+            if isinstance(error, UnicodeError) and not self._file.skips:
+                raise
             if not self._file.skips:
                 raise self._error(str(error), start) from None
             record_skipped(self._file.path, None, ValueError(f"{error}, in line {self._line_at(start)}"))
@@ -328,8 +316,6 @@ def scan(options: Options, file: File, span: Span) -> Scan:
                     break
         except TooDeepError:
             result.refusal = _depth_error_message()
-    if options.lines or result.layout.form == ARRAY:
-        result.shape.keep_strings()
     return result
 
 
@@ -362,7 +348,7 @@ class Plan:
     """The inferred schema with which all files are read.
 
     Attributes:
-        types: {column: its type, with strings in place of timestamps}. None stands for Python objects.
+        types: {column: its type}. None stands for Python objects.
         mixed: Columns of strings in which other values are kept as their JSON text.
         refusals: {path: the limit that the file exceeds}.
         is_narrowed: The files have further columns, which are not needed.
@@ -429,9 +415,7 @@ def read_with_schema(options: Options, file: File, span: Span = files.WHOLE) -> 
 def _with_user_schema(text: bytes, options: Options) -> Any:
     table = _parse_with_arrow(text, options.parsing)
     declared = options.parsing.explicit_schema.names
-    schema = pa.schema(
-        [_as_text(column) if options.lines and column.name not in declared else column for column in table.schema]
-    )
+    schema = pa.schema([_as_text(column) if column.name not in declared else column for column in table.schema])
     if schema.names == declared:
         return table
     parsing = copy.copy(options.parsing)  # Arrow drops leading nulls of a list unless it is given all types

@@ -70,24 +70,13 @@ class JsonInference(SchemaInference):
                 f"or {SPARSE_COLUMNS_MAX:,} if each row has few of them. If the keys are data, use read_text and a map"
             )
         types, mixed = {}, set()
-        spellings: dict[str, tuple[str, Shape]] = {}
         for name, shape in rows.fields.items():
-            types[name], self._types[name] = shape.type(), shape.type(times=True)
+            types[name] = self._types[name] = shape.type()
             if types[name] is None and "scalar" in shape.fits:
                 types[name] = self._types[name] = pa.string()
                 mixed.add(name)
-                self.warnings.log(
-                    "data.text_column",
-                    f"{source}: column {name!r} is read as text, as no other type holds all its values",
-                )
             elif types[name] is None:
                 self._types[name] = blocks.Objects()
-            other, other_shape = spellings.setdefault(name.casefold(), (name, shape))
-            if other != name and shape.count + other_shape.count <= rows.count:
-                self.warnings.log(
-                    "data.column_case",
-                    f"{source}: the keys {other!r} and {name!r} differ only in case, and are two columns",
-                )
         self._plan = Plan(types, frozenset(mixed), refusals)
 
     def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:

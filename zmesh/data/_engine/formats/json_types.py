@@ -9,7 +9,6 @@ from typing import Any
 import pyarrow as pa
 
 from zmesh.data._engine.base.lazy_modules import pc
-from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.tables.blocks import EXACT_MAX
 
 DEPTH_MAX = 60  # Arrow cannot send deeper types between processes
@@ -21,10 +20,10 @@ _SCALARS = {
     "int": pa.int64(),
     "uint": pa.uint64(),
     "float": pa.float64(),
-    "time": pa.timestamp("s"),
     "text": pa.string(),
 }
 _ANY = frozenset({*_SCALARS, "list", "dict", "scalar"})
+_TEXT = frozenset({"scalar", "text"})
 
 
 class TooDeepError(ValueError):
@@ -59,31 +58,24 @@ class Shape:
         if not self.fits or (len(self.fields) > NESTED_KEYS_MAX and not is_row):
             self.fits, self.item, self.fields = frozenset(), None, {}
 
-    def keep_strings(self) -> None:
-        """Rule out timestamps."""
-        if self.count:
-            self.fits -= {"time"}
-        for shape in (*self.fields.values(), *([self.item] if self.item else [])):
-            shape.keep_strings()
-
     def is_sparse(self, keys: int = SPARSE_KEYS) -> bool:
         """Return whether the objects have more than this many distinct keys, but each has few of them."""
         entries = sum(shape.count for shape in self.fields.values())
         return len(self.fields) > keys and entries < SPARSE_SHARE * self.count * len(self.fields)
 
-    def type(self, *, times: bool = False) -> Any:
-        """Return the Arrow type, or None if there is none. With `times`, strings that are times become timestamps."""
+    def type(self) -> Any:
+        """Return the Arrow type, or None if there is none."""
         if self.fits == _ANY:
             return pa.null()
         if "list" in self.fits:
-            item = (self.item or Shape()).type(times=times)
+            item = (self.item or Shape()).type()
             return None if item is None else pa.list_(item)
         if "dict" in self.fits:
             if self.is_sparse():
                 return None
-            types = {name: shape.type(times=times) for name, shape in self.fields.items()}
+            types = {name: shape.type() for name, shape in self.fields.items()}
             return None if any(field_type is None for field_type in types.values()) else pa.struct(types)
-        return next((kind for name, kind in _SCALARS.items() if name in self.fits and (times or name != "time")), None)
+        return next((kind for name, kind in _SCALARS.items() if name in self.fits), None)
 
 
 def shape_of_values(values: Sequence[Any], depth: int = 0) -> Shape:
@@ -110,7 +102,7 @@ def shape_of_values(values: Sequence[Any], depth: int = 0) -> Shape:
         for kind in kinds & {dict, list}:  # only to check the depth
             shape_of_values([value for value in values if type(value) is kind], depth)
     elif kinds == {str}:
-        shape.fits = _string_fits(arrow_numpy.array(values) if _may_be_time(values[0]) else None)
+        shape.fits = _TEXT
     elif kinds:
         shape.fits = frozenset({"scalar", *(["bool"] if kinds == {bool} else [])})
         if kinds <= {int, float}:
@@ -135,7 +127,7 @@ def shape_of_array(array: Any) -> Shape | None:
         shape.item = known[0] if is_list else None
         shape.fields = {} if is_list else dict(zip((child.name for child in kind), known, strict=True))
     elif kind == pa.string():
-        shape.fits = _string_fits(array if _may_be_time(array.drop_null()[0].as_py()) else None)
+        shape.fits = _TEXT
     elif kind == pa.bool_():
         shape.fits = frozenset({"scalar", "bool"})
     else:
@@ -151,19 +143,3 @@ def _integer_fits(low: int, high: int) -> frozenset[str]:
     return frozenset(
         {"scalar", *(name for name, (minimum, maximum) in ranges.items() if minimum <= low and high <= maximum)}
     )
-
-
-def _may_be_time(text: str) -> bool:
-    return text[4:5] == text[7:8] == "-" and text[:4].isdigit() and len(text) <= len("2026-01-01 00:00:00")
-
-
-def _string_fits(candidates: Any) -> frozenset[str]:
-    """Return the kinds that hold strings. `candidates` is their array if they may be timestamps, or else None."""
-    if candidates is not None:
-        try:
-            candidates.cast(_SCALARS["time"])
-        except pa.ArrowInvalid:
-            pass
-        else:
-            return frozenset({"scalar", "text", "time"})
-    return frozenset({"scalar", "text"})

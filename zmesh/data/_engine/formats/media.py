@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from zmesh.data._engine.base.aliases import Table
-from zmesh.data._engine.base.task_context import record_warning
 from zmesh.data._engine.conversion.block_builder import from_rows
 from zmesh.data._engine.formats.files import whole_file_pieces
 from zmesh.data._engine.formats.media_containers import is_truncated, split_recordings
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.tables.pieces import Piece, SizeHints
+from zmesh.exceptions import ConfigError
 
 REORDERED_FRAMES_MAX = 16  # as in H.264
 FRAMES_PER_TABLE = 8
@@ -71,10 +71,7 @@ def _decode_recording(content: bytes, file: File) -> tuple[Any, int]:
         seconds = (samples.shape[1] + (1 if is_estimate else PADDING_SAMPLES)) / rate if frames else 0
         samples, rate = _decode_if_longer(content, seconds, file) or (samples, rate)
     elif is_estimate or (not frames and len(content) > EMPTY_AUDIO_BYTES):
-        record_warning(
-            "data.audio_length",
-            f"{file.path} does not record its length, so audio may be missing; install av to read all of it",
-        )
+        raise ConfigError(f"{file.path} does not record its length; install the package av to read all of it")
     return samples, rate
 
 

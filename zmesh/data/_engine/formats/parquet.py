@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from zmesh._base.log import warn
 from zmesh.data._engine.base.lazy_modules import pl
 from zmesh.data._engine.base.task_context import record_fallback, record_skipped
 from zmesh.data._engine.computation import kernels, polars_expressions
@@ -163,8 +162,6 @@ class ParquetSource:
         else:
             schemas = [schema for _, schema in distinct]
             merged = unify_schemas(schemas, [file.path for file, _ in distinct])
-            if not self.names:
-                _warn_of_spellings(merged.names, schemas, self.files)
         if self.columns is not None:
             merged = pa.schema([merged.field(name) for name in self._names(merged.names)])
         self.names[:] = merged.names
@@ -333,7 +330,7 @@ class ParquetSource:
         footer = _footer(file) if file.is_local else None
         if footer is None or (scan := self._scan(file, footer, numbers)) is None:
             return None
-        if "path" in file.extra and "path" in footer.columns.schema.names:  # `with_extra` warns of that
+        if "path" in file.extra and "path" in footer.columns.schema.names:  # `with_extra` refuses that
             return None
         target = self.target_schema
         from_path = [column for column in target if column.name not in footer.columns.schema.names]
@@ -443,19 +440,6 @@ def _pack_for_cpus(groups: Sequence[_RowGroup], total: int, sizes: SizeHints) ->
 def _exceeds_nanoseconds(file: File, group: int) -> bool:
     with file.open() as stream:
         return ParquetReader(stream, file.path).exceeds_nanoseconds(group)
-
-
-def _warn_of_spellings(names: Sequence[str], schemas: Sequence[pa.Schema], files: Sequence[File]) -> None:
-    """Warn of the first pair of columns that differ only in case and never occur in the same file."""
-    first: dict[str, str] = {}
-    for name in names:
-        other = first.setdefault(name.casefold(), name)
-        if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
-            warn(
-                "data.column_case",
-                f"{describe_files(files)}: {other!r} and {name!r} differ only in case, and are two columns",
-            )
-            return
 
 
 def _read_groups_separately(

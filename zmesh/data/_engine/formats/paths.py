@@ -21,6 +21,7 @@ from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.log import warn
 from zmesh._base.pickling import Call
+from zmesh._base.plural import plural
 from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine.base.aliases import FileSystem, Paths
 from zmesh.data._engine.base.lazy_modules import fs
@@ -29,13 +30,27 @@ from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.exceptions import ConfigError
 
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # null in a partition directory's name, as in Arrow, polars and Spark
-COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
+COMPRESSIONS = {
+    ".gz": "gzip",
+    ".gzip": "gzip",
+    ".bz2": "bz2",
+    ".xz": "xz",
+    ".zst": "zstd",
+    ".zstd": "zstd",
+    ".lz4": "lz4",
+    ".br": "brotli",
+    ".zip": "zip",
+}
+COMPRESSED = tuple(COMPRESSIONS)
 LISTED_MAX = 5  # files that a message names
 _DOCUMENT_NAMES = (
     r"(readme|read_me|licen[cs]e|copying|notice|changelog|changes|authors|citation|makefile|\w+sums)([-_.].*)?"
 )
 # A reader that does not take one of these extensions skips it silently, because it evidently names another format.
-_KNOWN_ENDINGS = (".csv", ".json", ".jsonl", ".parquet", ".jpg", ".png", ".txt", ".md", ".pdf", ".xml", ".yaml", ".py")
+_KNOWN_ENDINGS = (
+    *(".csv", ".json", ".jsonl", ".parquet", ".jpg", ".png", ".txt", ".md", ".pdf", ".xml", ".html"),
+    *(".yaml", ".yml", ".toml", ".ini", ".py", ".ipynb", ".sh", ".md5", ".sha256", "thumbs.db"),
+)
 _MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
 _TABLE_FORMATS = {
     r"/_delta_log/": "Delta Lake",
@@ -377,7 +392,6 @@ def list_files(
     ignore_missing: bool = False,
     skips: bool = False,
     wanted: Callable[[list[str]], list[str]] | None = None,
-    sift: Callable[[list[File]], list[File]] | None = None,
     is_text: bool = False,
     is_parquet: bool = False,
     has_default_endings: bool = False,
@@ -387,10 +401,9 @@ def list_files(
     Args:
         endings: The extensions of the files to take from directories. "" matches files without an extension.
         wanted: The user's `partition_filter`, which takes all paths and returns those to read.
-        sift: Takes the files of one directory, and returns those to read.
         is_text: Allow a compression suffix, such as `.gz`, after the extension.
         is_parquet: Refuse directories that belong to a Delta Lake, Hudi or Iceberg table.
-        has_default_endings: The user has not chosen `endings`, and is warned if they may exclude data.
+        has_default_endings: The user has not chosen `endings`, so it is an error if they may exclude data.
 
     Raises:
         FileNotFoundError: A path does not exist.
@@ -417,11 +430,12 @@ def list_files(
                 folders = [path, *(entry.path for entry in entries if entry.type == fs.FileType.Directory)]
                 _check_links(folders, endings, is_text, may_skip=skips)
             infos = {entry.path: entry for entry in entries if entry.is_file}
-            listed = [
+            names, doubtful = _select_files(infos, path, endings, is_text, shown, has_default_endings)
+            _refuse_to_skip(wanted(doubtful) if wanted and doubtful else doubtful, shown)
+            files += [
                 File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns, listed_in=path)
-                for name in _select_files(infos, path, endings, is_text, shown, has_default_endings)
+                for name in names
             ]
-            files += sift(listed) if sift else listed
         else:
             files.append(File(path, info.size, location_fs, listed_mtime_ns=info.mtime_ns))
     if locations and missing == len(locations):
@@ -476,10 +490,11 @@ def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, 
                 continue
             message = f"{entry.path} is a broken symbolic link to {os.readlink(entry.path)}"
             is_data = "=" in entry.name or ("." in entry.name and _has_extension(entry.name, endings, is_text))
-            if is_data and not may_skip:
+            if not is_data and "." in entry.name:  # it would be read neither as a file nor as a directory
+                continue
+            if not may_skip:
                 raise FileNotFoundError(f"{message}; repair or remove it, or pass ignore_missing_paths=True")
-            if is_data or "." not in entry.name:  # it would be read as a file or a directory
-                warn("data.broken_link", f"{message} and was skipped; remove it, or pass ignore_missing_paths=True")
+            warn("data.broken_link", f"{message} and was skipped; remove it, or pass ignore_missing_paths=True")
 
 
 def is_documentation(path: str) -> bool:
@@ -489,8 +504,8 @@ def is_documentation(path: str) -> bool:
 
 def _select_files(
     paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str, has_default_endings: bool
-) -> list[str]:
-    """Return the files of a directory to read, in order, and warn of others that may hold data."""
+) -> tuple[list[str], list[str]]:
+    """Return the files of a directory to read, in order, and the others that may hold data."""
     names, private, prefix = [], [], os.path.join(root, "")
     for path in sorted(paths):
         parts = (path.removeprefix(prefix) if path.startswith(prefix) else os.path.relpath(path, root)).split("/")
@@ -502,29 +517,29 @@ def _select_files(
         if not underscored:
             names.append(path)
         elif _has_extension(path, endings, is_text):
-            private.append("/".join(parts))
-    if private:
-        warn(
-            "data.skipped_files",
-            f"{shown}: {len(private)} files were skipped because a name begins with '_'; list them by path to read "
-            f"them: {', '.join(private[:LISTED_MAX])}",
-        )
+            private.append(path)
     matching = [name for name in names if _has_extension(name, endings, is_text)]
-    if not matching:
+    if has_default_endings and "" in endings:  # which would also take README and LICENSE.txt
+        matching = [name for name in matching if not is_documentation(name) or name.lower().endswith((".csv", ".tsv"))]
+    if not (matching or private):
         present = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
         expected = " or ".join(filter(None, endings)) or "anything"
         raise ValueError(f"{shown} has no file that ends in {expected}; found {present}")
     others = [
-        name for name in {*names} - {*matching} if not (is_documentation(name) or name.lower().endswith(_KNOWN_ENDINGS))
+        name
+        for name in {*names} - {*matching}
+        if not (is_documentation(name) or without_compression(name).endswith(_KNOWN_ENDINGS))
     ]
-    if others and has_default_endings:
-        listed = sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in others})
-        warn(
-            "data.skipped_files",
-            f"{shown}: {len(others)} of {len(names)} files have other extensions and were skipped: "
-            f"{', '.join(listed[:LISTED_MAX])}; pass file_extensions= to choose the files",
+    return matching, sorted([*private, *others] if has_default_endings else private)
+
+
+def _refuse_to_skip(paths: Sequence[str], shown: str) -> None:
+    if paths:
+        raise ValueError(
+            f"{shown} has {plural(len(paths), 'file')} that may hold data, but would be skipped because of the "
+            f"extension or a name that begins with '_': {', '.join(paths[:LISTED_MAX])}. Pass file_extensions= to "
+            "choose the extensions, partition_filter= to leave files out, or a list of all files to read"
         )
-    return matching
 
 
 def _refuse_table_formats(filesystem: Any, root: str, inside: Sequence[str], shown: str) -> None:

@@ -2,7 +2,7 @@
 
 When a run begins on a mesh with such hosts, the program puts the contents of a small source into the object store. A
 task reads a file in place if its host has one with the same contents, and otherwise fetches them. Each host must have
-the files of a larger source: a task fails if one is missing there, or is evidently another file. A dataset
+the files of a larger source: a task fails if one is missing there, or has another size or is older. A dataset
 that is passed to a task or actor takes its files along in the same way. Contents are stored once for all runs.
 """
 
@@ -21,7 +21,6 @@ import pyarrow as pa
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base import stamps
-from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.runtime_context import get_runtime_context
 
@@ -67,13 +66,7 @@ class Original(NamedTuple):
         is_older = local.st_mtime < original.st_mtime - MTIME_RESOLUTION_S
         if local.st_size != original.st_size:  # a shared file may have grown
             return is_same_inode and not is_older
-        if is_older:
-            warn(
-                "data.older_copy",
-                f"the host {socket.gethostname()} reads its own files in {os.path.dirname(self.path)}, which are "
-                "older than the program's. Copy them again",
-            )
-        return True
+        return not is_older
 
     def fetch(self) -> pa.NativeFile:
         """Open the stored contents.
@@ -85,11 +78,13 @@ class Original(NamedTuple):
             return pa.OSFile(mounted)
         if self.content is not None:
             return pa.BufferReader(api.get(self.content))
-        problem = "has another size" if os.path.exists(self.path) else "is missing"
+        problem = "is missing"
+        with contextlib.suppress(OSError):
+            problem = "is older" if os.path.getsize(self.path) == self.status.st_size else "has another size"
         raise ConfigError(
             f"{self.path} {problem} on the host {socket.gethostname()}. Local files are sent to other hosts only up to "
-            f"{SENT_BYTES_MAX >> 20} MiB in {SENT_FILES_MAX:,} files: use object storage, or a directory that all "
-            "hosts share, as with ZMESH_SHARE"
+            f"{SENT_BYTES_MAX >> 20} MiB in {SENT_FILES_MAX:,} files: copy them again, or use object storage or a "
+            "directory that all hosts share, as with ZMESH_SHARE"
         )
 
 

@@ -7,7 +7,7 @@ import sys
 import tempfile
 import uuid
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, is_dataclass
 from typing import Any
 from urllib.parse import quote
 
@@ -20,7 +20,7 @@ from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
 from zmesh.data._engine.base.aliases import Frame, Table
 from zmesh.data._engine.base.lazy_modules import fs, pc, pq
-from zmesh.data._engine.base.task_context import TaskContext, record_warning
+from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.computation import kernels
 from zmesh.data._engine.computation.grouping import split_by_key
 from zmesh.data._engine.conversion import arrow_numpy, real_nans
@@ -259,7 +259,7 @@ def encode_csv(options: dict[str, Any], table: Table, stream: Any) -> None:
     """Write CSV with a header. `options` are `escape_formulas` and those of pyarrow.csv.write_csv.
 
     Raises:
-        SchemaError: A column has lists, dicts or arrays.
+        SchemaError: A column has lists, dicts or arrays, or the only column has text and nulls.
     """
     from pyarrow.csv import write_csv
 
@@ -273,10 +273,9 @@ def encode_csv(options: dict[str, Any], table: Table, stream: Any) -> None:
         table = pa.table([*map(_without_formulas, table.columns)], [*map(escape_formula, table.column_names)])
     if table.num_columns == 1 and table[0].null_count:  # a null would be an empty line, which readers skip
         if _is_text(table[0].type) or pa.types.is_null(table[0].type):  # other blocks may have the text
-            record_warning(
-                "data.single_column",
-                f'write_csv writes the nulls of the only column, {table.column_names[0]!r}, as "", which is read back '
-                "as an empty string if the column is text. Add another column, or use Parquet or JSON",
+            raise SchemaError(
+                f"CSV cannot tell null from an empty string if {table.column_names[0]!r} is the only column; replace "
+                "the nulls with fill_null, add another column, or use Parquet or JSON"
             )
         table = pa.table([table[0].cast(pa.string()).fill_null("")], table.column_names)
     write_csv(table, stream, **options)
@@ -323,7 +322,17 @@ def _finite(value: Any) -> Any:
 def _json_default(value: Any) -> Any:
     if isinstance(value, bytes):
         return value.decode()  # raises unless it is UTF-8
-    return value.tolist() if isinstance(value, np.ndarray) else str(value)
+    if isinstance(value, np.ndarray | np.number | np.bool_):
+        return value.tolist()
+    if isinstance(value, set | frozenset):
+        return [*value]
+    if any("__str__" in vars(base) for base in type(value).__mro__[:-1]):  # such as a date or a decimal
+        return str(value)
+    if is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+    if attributes := {name: item for name, item in getattr(value, "__dict__", {}).items() if name[:1] != "_"}:
+        return attributes
+    raise SchemaError(f"JSON cannot store the type {type(value).__name__}, which has no public attributes; convert it")
 
 
 def encode_numpy(column: str, table: Table, stream: Any) -> None:

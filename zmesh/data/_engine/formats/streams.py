@@ -7,35 +7,28 @@ punctuation, else their translation to UTF-8. `to_utf8` converts both kinds to U
 import codecs
 import io
 import lzma
-import re
+import os
 import zipfile
 import zlib
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import pyarrow as pa
 
-from zmesh._base import text
-from zmesh.data._engine.base.task_context import record_skipped, record_warning
-from zmesh.data._engine.formats.paths import File, changed_error
+from zmesh.data._engine.base.task_context import record_skipped
+from zmesh.data._engine.formats.paths import COMPRESSIONS, File, changed_error
 
 CHUNK_BYTES = 8 << 20  # parsed at once
-HEAD_BYTES = 64 << 10  # examined for the encoding and the line ends
+HEAD_BYTES = 64 << 10  # examined for the line ends
 LINE_BYTES_MAX = 128 << 20
 COLUMNS_MAX = 100_000
-_MAGIC = {
-    "gzip": rb"\x1f\x8b",
-    "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P)",
-    "xz": rb"\xfd7zXZ\0",
-    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",
-    "lz4": rb"\x04\x22\x4d\x18",
-    "zip": rb"PK\x03\x04",
+_NOT_TEXT = {
+    b"PAR1\x15": "a Parquet file: use read_parquet",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook: save it as CSV",
+    b"PK\x03\x04": "a workbook or another ZIP archive: use read_excel, or give it the extension .zip",
 }
-_ANY_MAGIC = re.compile(b"|".join(b"(?P<%b>%b)" % (name.encode(), magic) for name, magic in _MAGIC.items()))
-_NOT_TEXT = {b"PAR1\x15": "a Parquet file: use read_parquet", b"\xd0\xcf\x11\xe0": "an Excel workbook: save it as CSV"}
 _NON_ASCII = bytes(range(128, 256))
 _ASCII_COMPATIBLE = ("utf-8", "ascii", "iso8859-", "cp125", "cp437", "cp850", "mac-roman", "koi8-")
 
@@ -49,7 +42,7 @@ class Storage:
     """How a text file is stored.
 
     Attributes:
-        encoding: None for UTF-8 with Windows-1252 as the fallback.
+        encoding: None for the default, which is UTF-8.
         newline: The byte that ends a line.
         start: The offset of the text, after a byte order mark.
         head_size, head_checksum: Identify the first bytes of the file, from which its layout was detected.
@@ -110,11 +103,9 @@ def _until_truncated(file: File, compression: str | None, offset: int, step: int
     return b"".join(parts)
 
 
-def compression_of(file: File, head: bytes) -> str | None:
-    """Detect the compression of a file from its first bytes. Brotli has no signature, so its extension decides."""
-    if match := _ANY_MAGIC.match(head):
-        return match.lastgroup
-    return "brotli" if file.path.lower().endswith(".br") else None
+def compression_of(file: File) -> str | None:
+    """Return the compression that the extension of a file names."""
+    return COMPRESSIONS.get(os.path.splitext(file.path)[1].lower())
 
 
 @contextmanager
@@ -181,27 +172,27 @@ def _only_member(archive: zipfile.ZipFile, file: File) -> str:
 
 
 def probe(file: File, encoding: str | None) -> Storage:
-    """Return how a file is stored. A given `encoding` overrides detection.
+    """Return how a file is stored.
 
     Raises:
         ValueError: It is not a text file.
     """
     stored = head = first_bytes(file)
-    compression = compression_of(file, head)
+    compression = compression_of(file)
     head = first_bytes(file, compression) if compression else head
     for magic, description in _NOT_TEXT.items():
         if head.startswith(magic):
             raise ValueError(f"{file.path} is {description}")
     if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
         raise ValueError(f"{file.path} is a tar archive: extract its files first")
-    detected = text.detect_encoding(head)
-    if encoding is None and detected is None and b"\0" in head[:1024] and not _is_utf8(head[:1024].rstrip(_NON_ASCII)):
-        raise ValueError(f"{file.path} is not a text file, or needs encoding=")
-    encoding = encoding or (None if detected == "utf-8" else detected)
+    sample = head[:1024].rstrip(b"\0")  # ASCII in UTF-16 is valid UTF-8, in which every other byte is zero
+    is_binary = b"\0" in sample and (4 * sample.count(0) > len(sample) or not _is_utf8(sample.rstrip(_NON_ASCII)))
+    if encoding is None and is_binary:
+        raise _decoding_error(file, encoding, head.count(b"\n", 0, head.index(0)) + 1, "it has zero bytes")
     if encoding and codecs.lookup(encoding).name == "utf-8-sig":
         encoding = "utf-8"
     if Storage(compression, encoding).is_transcoded:
-        head = text.Decoder(file.path, encoding).decode(head).encode()
+        head = next(_transcoded([head], file, encoding))
     newline = b"\r" if b"\n" not in head and b"\r" in head[: HEAD_BYTES - 1] else b"\n"
     start = len(codecs.BOM_UTF8) if head.startswith(codecs.BOM_UTF8) else 0
     return Storage(compression, encoding, newline, start, len(stored), zlib.crc32(stored))
@@ -215,18 +206,34 @@ def check_unchanged(file: File, storage: Storage) -> None:
 
 def working_bytes(file: File, storage: Storage, start: int, size: int) -> Iterator[bytes]:
     """Yield the working bytes from `start` on, about `size` at a time, without regard to lines."""
-    decoder = (
-        text.Decoder(file.path, storage.encoding, partial(record_warning, "data.encoding"))
-        if storage.is_transcoded
-        else None
-    )
     step = min(size, max(HEAD_BYTES, file.size)) if storage.compression is None else size
     with closing(_reads(file, storage.compression, step)) as parts:
-        for raw in parts:
-            data = decoder.decode(raw, final=not raw).encode() if decoder else raw
+        for data in _transcoded(parts, file, storage.encoding) if storage.is_transcoded else parts:
             if len(data) > start:
                 yield data[start:]
             start = max(0, start - len(data))
+
+
+def _transcoded(parts: Iterable[bytes], file: File, encoding: str | None) -> Iterator[bytes]:
+    """Yield the bytes from the beginning of a file in UTF-8. An empty part marks its end."""
+    decoder, line = codecs.getincrementaldecoder(encoding or "utf-8")(), 1
+    for part in parts:
+        try:
+            text = decoder.decode(part, final=not part)
+        except UnicodeDecodeError as error:
+            line += error.object[: error.start].decode(error.encoding, "ignore").count("\n")
+            raise _decoding_error(file, encoding, line, error.reason) from None
+        except UnicodeError as error:  # such as a missing byte order mark
+            raise _decoding_error(file, encoding, line, str(error)) from None
+        line += text.count("\n")
+        yield text.encode()
+
+
+def _decoding_error(file: File, encoding: str | None, line: int, reason: str) -> UnicodeError:
+    return UnicodeError(
+        f"{file.path}, line {line}: the text is not valid {encoding or 'UTF-8'} ({reason}); pass the file's encoding=, "
+        "such as 'cp1252' or 'utf-16'. A compressed file needs its usual extension"
+    )
 
 
 def chunks(
@@ -308,31 +315,24 @@ def to_utf8(data: bytes, file: File, storage: Storage, first_line: int | None = 
     """Return whole lines of working bytes as UTF-8. `first_line` is used to report skipped lines.
 
     Raises:
-        UnicodeDecodeError: The lines are invalid in the encoding that the user specified.
+        UnicodeError: The lines are invalid in the encoding.
     """
-    if not storage.is_transcoded:
-        text.check_appended_utf16(data, file.path, partial(record_warning, "data.encoding"))
+    encoding = storage.encoding or "utf-8"
     if storage.is_transcoded or data.isascii() or (storage.encoding is None and _is_utf8(data)):
         return data
-    if storage.encoding is None:
-        return text.decode(codecs.BOM_UTF8 + data, file.path, warn=warn_of_encoding).encode()
-    try:
-        return data.decode(storage.encoding).encode()
-    except UnicodeDecodeError:
-        if not file.skips:
-            raise
+    with suppress(UnicodeDecodeError):
+        return data.decode(encoding).encode()
+    if not file.skips:
+        for _ in _transcoded(_reads(file, storage.compression, CHUNK_BYTES), file, storage.encoding):
+            pass  # this raises the error with its line
+        raise changed_error(file)
     lines = []
     for number, line in enumerate(data.splitlines(keepends=True)):
         try:
-            lines.append(line.decode(storage.encoding))
+            lines.append(line.decode(encoding))
         except UnicodeDecodeError as error:
-            record_skipped(file.path, first_line and first_line + number, error)
+            record_skipped(file.path, first_line and first_line + number, UnicodeError(f"{error}; pass encoding="))
     return "".join(lines).encode()
-
-
-def warn_of_encoding(message: str) -> None:
-    """Report a warning of the decoder, with the option that resolves it."""
-    record_warning("data.encoding", f"{message}; pass encoding= to confirm that or to choose another")
 
 
 def _is_utf8(data: bytes) -> bool:

@@ -21,7 +21,6 @@ import pyarrow as pa
 
 from zmesh._base.files import same_server
 from zmesh._base.files.locations import resolve_delta
-from zmesh._base.log import warn
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.computation.arithmetic import is_number
 from zmesh.data._engine.formats.files import PIECES_PER_CPU
@@ -277,7 +276,8 @@ def write_delta(
         if exists and mode == "ignore":
             return
         target = DeltaTable(path, None, storage_options) if exists else None
-        warning = _check_commits_since_read(dataset, target) if exists and mode == "overwrite" else None
+        if exists and mode == "overwrite":
+            _check_commits_since_read(dataset, target)
         try:
             _commit(dataset, target, path, mode, schema_mode, partition_by, storage_options)
         except CommitFailedError as error:
@@ -289,8 +289,6 @@ def write_delta(
                     f"({reason})"
                 ) from None
         else:
-            if warning:
-                warn("data.replaced_commits", warning)
             if target is not None and mode == "overwrite":
                 _last_read_versions.pop(_table_key(target), None)
             return
@@ -301,12 +299,11 @@ def _writer_id() -> str:
     return f"{_WRITER_ID}-{os.getpid()}"
 
 
-def _check_commits_since_read(dataset: Any, table: Any) -> str | None:
-    """Return a warning if an overwrite will replace commits that were made after this process read the table.
+def _check_commits_since_read(dataset: Any, table: Any) -> None:
+    """Refuse an overwrite that would replace commits which were made after this process read the table.
 
     Raises:
-        deltalake.exceptions.CommitFailedError: They are those of another process, and the dataset reads the table. A
-            materialized dataset may be a backup that is restored on purpose, so that gets the warning.
+        deltalake.exceptions.CommitFailedError: They are those of another process, or the dataset reads the table.
     """
     from deltalake.exceptions import CommitFailedError
 
@@ -317,23 +314,17 @@ def _check_commits_since_read(dataset: Any, table: Any) -> str | None:
     copied_versions = [versions[key] for versions in copies if key in versions]
     version = max(read_versions or copied_versions, default=_last_read_versions.get(key, latest))
     if version >= latest:
-        return None
+        return
     history = list(table.history(latest - version))
     commits = [commit for commit in history if not commit.get("operation", "").startswith(_MAINTENANCE)]
     has_other_writer = len(history) < latest - version or any(
         commit.get(_WRITER_KEY) != _writer_id() for commit in commits
     )
-    if has_other_writer and read_versions:
+    if has_other_writer or (commits and read_versions):
         raise CommitFailedError(
-            f"another writer has changed the Delta table since read_delta read version {version}. An overwrite would "
+            f"another write has changed the Delta table since read_delta read version {version}. An overwrite would "
             f"undo that, so nothing was written; call read_delta again, or pass it version={version} to roll back"
         )
-    if has_other_writer or (commits and read_versions):
-        return (
-            f"the overwrite has replaced changes that were committed after read_delta read version {version} of the "
-            f"Delta table; version {latest} still has them"
-        )
-    return None
 
 
 def _commit(
@@ -350,13 +341,18 @@ def _commit(
 
     stored = pa.schema(target.schema().to_arrow() if target else [])
     partitions = partition_by or (target.metadata().partition_columns if target else [])
-    replaces_schema = mode == "overwrite" and schema_mode == "merge"
+    replaces_schema = mode == "overwrite" and schema_mode != "error"
     relaxed: set[str] = set()
     if replaces_schema and (constrained := [*filter(_has_constraints, stored)]):
         dataset = dataset.materialize()  # it is read twice, because the schema must be known before the first row
         for batch in pa.RecordBatchReader.from_stream(dataset):
             present = (field for field in constrained if field.name in batch.schema.names)
             relaxed.update(field.name for field in present if _violates_not_null(field, batch[field.name]))
+    if relaxed and schema_mode != "overwrite":
+        raise SchemaError(
+            f"the column {min(relaxed)!r} has nulls, but is NOT NULL in the Delta table; pass schema_mode='overwrite' "
+            "to remove that constraint"
+        )
     rows = pa.RecordBatchReader.from_stream(dataset)
     fields = []
     for field in rows.schema if len(rows.schema) else stored:
@@ -390,11 +386,6 @@ def _commit(
         if errors:  # deltalake wraps the error, and keeps only its message
             raise errors[0] from None
         raise
-    for name in sorted(relaxed):
-        warn(
-            "data.dropped_constraint",
-            f"the column {name!r} has nulls, so the overwrite has removed its NOT NULL constraint",
-        )
 
 
 def _has_constraints(field: pa.Field) -> bool:

@@ -21,7 +21,6 @@ import pyarrow as pa
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh._base.log import warn
 from zmesh.data._engine.base import allocators
 from zmesh.data._engine.base.aliases import Seed, Table
 from zmesh.data._engine.computation import joins, kernels
@@ -43,6 +42,7 @@ from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
 from zmesh.data._engine.tables.schemas import concat_tables, conform, unify_blocks
 from zmesh.data.context import RandomSeedConfig
+from zmesh.exceptions import ConfigError
 from zmesh.remote_function import remote
 
 SAMPLES = 400  # the number of keys that a sort samples from a block of average size
@@ -59,20 +59,16 @@ def _partition_count(total_bytes: int, settings: RunSettings, requested: int | N
     if requested is None:
         return needed
     largest = min(total_bytes, SLACK * total_bytes // requested)  # partitions vary in size
-    return requested if _fits_store(largest, settings) else max(requested, needed)
+    return requested if largest <= settings.max_bytes(largest) else max(requested, needed)
 
 
-def _fits_store(size: int, settings: RunSettings) -> bool:
-    """Return whether the store can hold a block of the size that the user requested. If not, warn."""
-    if size <= settings.max_bytes(size):
-        return True
-    warn(
-        "data.block_size",
-        f"a block of {size:,} bytes is too large for the object store, so there are more blocks than requested; "
-        "increase object_store_memory",
-        key="",
-    )
-    return False
+def _check_fits_store(size: int, settings: RunSettings) -> None:
+    """Raise a ConfigError if the store cannot hold a block of the size that the user has requested."""
+    if size > settings.max_bytes(size):
+        raise ConfigError(
+            f"the dataset would have a block of {size:,} bytes, but the limit is {settings.largest_bytes:,}; ask for "
+            "more or smaller blocks, or increase object_store_memory"
+        )
 
 
 def _collect(source: Blocks) -> list[Block]:
@@ -99,7 +95,7 @@ def collect_checked(source: Blocks, settings: RunSettings, needed: Sequence[str]
     schema = unify_blocks([block.schema for block in non_empty], [block.origin for block in non_empty])
     extra_types = {field.name: field.type for block in all_blocks if not block.rows for field in block.schema}
     if len(schema) or any(block.rows for block in non_empty):
-        missing_columns.require([*dict.fromkeys([*schema.names, *extra_types])], needed, settings.has_unknown_columns)
+        missing_columns.require([*dict.fromkeys([*schema.names, *extra_types])], needed, settings.join_columns)
         extra_types |= {name: pa.null() for name in needed if name not in extra_types}
     for name, kind in extra_types.items():
         schema = schema if name in schema.names else schema.append(pa.field(name, kind))
@@ -192,8 +188,9 @@ def sort(order: Order, boundaries: Sequence[Any] | None, source: Blocks, setting
     inputs = collect_checked(source, settings, order.keys)
     load, total = partial(_sorted, order), _total_bytes(inputs)
     user_boundaries = [boundary if isinstance(boundary, tuple) else (boundary,) for boundary in boundaries or ()]
-    is_sampled = boundaries is None or not _fits_store(total // (len(user_boundaries) + 1), settings)
-    parts = _partition_count(total, settings) if is_sampled else 1
+    if boundaries is not None:
+        _check_fits_store(total // (len(user_boundaries) + 1), settings)
+    parts = _partition_count(total, settings) if boundaries is None else 1
     first_rows = [0, *itertools.accumulate(block.rows for block in inputs)]
     if parts + len(user_boundaries) == 1 or not first_rows[-1]:
         yield _piece(load, inputs)
@@ -233,7 +230,9 @@ def shuffle(seed: Seed, requested_parts: int | None, source: Blocks, settings: R
     """Shuffle all rows. The same seed and blocks give the same order."""
     inputs = collect_checked(source, settings)
     seed = _resolve_seed(seed)
-    parts = _partition_count(_total_bytes(inputs), settings, requested_parts)
+    if requested_parts is not None:
+        _check_fits_store(_total_bytes(inputs) // requested_parts, settings)
+    parts = requested_parts or _partition_count(_total_bytes(inputs), settings)
     if parts == 1:
         yield _piece(partial(_permuted, (seed,)), inputs)
         return
@@ -293,7 +292,7 @@ def repartition(count: int | None, rows_each: int | None, source: Blocks, settin
         assert rows_each is not None
         sizes = [min(rows_each, rows - start) for start in range(0, rows, rows_each)] or [0]
     for part in split_blocks(inputs, sizes):
-        yield from _merged_pieces(_concatenate, part or [block.view(0, 0) for block in inputs[:1]], settings)
+        yield _merged_piece(_concatenate, part or [block.view(0, 0) for block in inputs[:1]], settings)
 
 
 def repartition_by(
@@ -302,8 +301,11 @@ def repartition_by(
     """Return blocks in which rows with equal keys are together."""
     load = partial(_sorted, Order(keys, [False] * len(keys))) if sorts else _concatenate
     missing = count or 0
-    for piece in hash_partition(keys, count, load, source, settings):
-        yield from _merged_pieces(load, list(piece.blocks), settings)
+    inputs = list(source)
+    if count is not None:
+        _check_fits_store(min(_total_bytes(inputs), SLACK * _total_bytes(inputs) // count), settings)
+    for piece in hash_partition(keys, count, load, drain(inputs), settings):
+        yield _merged_piece(load, list(piece.blocks), settings)
         missing -= 1
     yield from [Piece(pass_through)] * missing  # empty partitions
 
@@ -315,19 +317,18 @@ def coalesce(rows: int, source: Blocks, settings: RunSettings) -> Iterator[Piece
     for block in source:
         current.append(block)
         if sum(member.rows for member in current) >= rows:
-            yield from _merged_pieces(_concatenate, collect_checked(completed, settings), settings) if completed else ()
+            if completed:
+                yield _merged_piece(_concatenate, collect_checked(completed, settings), settings)
             completed, current = current, []
-    yield from _merged_pieces(_concatenate, collect_checked([*completed, *current], settings), settings)
+    yield _merged_piece(_concatenate, collect_checked([*completed, *current], settings), settings)
 
 
-def _merged_pieces(load: Callable[..., Iterable[Any]], inputs: list[Block], settings: RunSettings) -> list[Piece]:
-    """Return a piece that merges the blocks into one, or several pieces if the result would not fit the store."""
+def _merged_piece(load: Callable[..., Iterable[Any]], inputs: list[Block], settings: RunSettings) -> Piece:
+    """Return a piece that merges the blocks into one."""
+    _check_fits_store(_total_bytes(inputs), settings)
     # A single block that is passed through needs no task.
     load = pass_through if load is _concatenate and len(inputs) == 1 and not inputs[0].is_narrow else load
-    return [
-        _piece(load, group)
-        for group in ([inputs] if _fits_store(_total_bytes(inputs), settings) else _group_blocks(inputs, settings))
-    ]
+    return _piece(load, inputs)
 
 
 def _concatenate(*tables: Table) -> Iterator[Table]:
@@ -471,8 +472,6 @@ def join(
         collect_checked(left, settings, joining.on),
         collect_checked(right, settings, joining.right_on),
     )
-    if not all(side and len(side[0].schema) for side in (left_blocks, right_blocks)):
-        settings.has_unknown_columns = True
     pieces = _broadcast_join(joining, left_blocks, right_blocks, settings.part_bytes, settings)
     if pieces:
         yield from drain(pieces)

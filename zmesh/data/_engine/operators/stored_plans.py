@@ -1,4 +1,4 @@
-"""Functions that only the plans of stored datasets hold: those that 0.2.0 built for `groupby`."""
+"""Definitions that only the plans of stored datasets hold."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -6,6 +6,10 @@ from typing import Any
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.computation import grouping
 from zmesh.data._engine.tables.schemas import concat_tables
+
+
+class SourceWarnings:
+    """An attribute of stored sources, which nothing reads."""
 
 
 def split_groups(keys: Sequence[str], *tables: Table) -> list[Table]:

@@ -20,6 +20,7 @@ from zmesh.data._engine.operators import exchange
 from zmesh.data._engine.operators.operations import Filter
 from zmesh.data._engine.operators.options import Resources
 from zmesh.data._engine.operators.steps import Step
+from zmesh.data._engine.optimizer.shared_plans import has_udf_expression
 from zmesh.data._engine.plan import Apply, JoinNode, Node, Read
 from zmesh.data._engine.tables.pieces import Block, LazyTable, Piece
 from zmesh.data._engine.tables.schemas import concat_tables
@@ -63,7 +64,7 @@ def _selectivity(node: Node) -> float:
 
 def _source_rows(node: Node) -> int:
     """Return the rows of the largest source that a plan can stream with one schema, or 0 if there is none."""
-    if plan.is_uneven(node):
+    if plan.is_uneven(node) or has_udf_expression(node):  # a task that resumes a piece would repeat its calls
         return 0
     while isinstance(node, Apply):
         if node.operation is None or node.resources != Resources() or node.step.divides:

@@ -12,7 +12,6 @@ from zmesh.data._engine.computation import polars_expressions
 from zmesh.data._engine.computation.joins import Join
 from zmesh.data._engine.computation.sorting import Order
 from zmesh.data._engine.conversion import real_nans
-from zmesh.data._engine.execution.report import SourceWarnings
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.operators import columns
 from zmesh.data._engine.operators.operations import Compute, Drop, Filter, Inspect, Operation, Rename, Select
@@ -73,7 +72,6 @@ class Read:
         prune: Takes a predicate, and returns a source that may omit rows for which it is false.
         inference: Finds one schema for all files before execution; None if all pieces have the same schema.
         guess: Returns pieces to try before inference; see `SchemaInference.guess`.
-        warnings: The warnings logged about its files.
         converts_objects: Reading may convert strings or other non-numeric Python values to Arrow.
         is_numeric: Returns whether all columns are numeric; None if that need not be checked.
         find_names: Returns the column names if that takes no run, as from footers.
@@ -91,7 +89,6 @@ class Read:
     prune: "Callable[[Expr], Read] | None" = None
     inference: SchemaInference | None = None
     guess: Callable[[SizeHints], list[Piece] | None] | None = None
-    warnings: SourceWarnings = field(default_factory=SourceWarnings)
     converts_objects: bool = True
     is_numeric: Callable[[], bool] | None = None
     find_names: Callable[[], Names] | None = None
