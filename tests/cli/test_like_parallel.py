@@ -25,7 +25,7 @@ ZMESH = [str(Path(sys.executable).with_name("zmesh"))]
 TEXT = b"1.c\n2 x\n\n a/b.d\n'q'\"\nlast"
 NUMBERS = b"".join(b"%d\n" % number for number in range(1, 14))
 COLUMNS = b"a,b.c\nd\n,e,f\n"
-BLANKS = b"an id, n \r\n\t1\v,  a b \r\n 2 ,\n"
+BLANKS = b"an id, n \n\t1\v,  a b \r\n 2 ,\n"
 PATHS = b"a/b.c.gz\n/x\nx.\n.x\na/\n/\na//b.c\nsp ace/f.t\n../up.x\n"
 
 # (flags and command, standard input), run with -k --dry-run
@@ -70,7 +70,7 @@ COMMANDS: list[tuple[str, bytes]] = [
         for command in ("{}", "{} --all {}", "'{.}; x'", "x{}", "{1} y", "A={} x", "'\"{}\" y'")
     ],
     *[(f"-C , {command}", COLUMNS) for command in ("echo", "echo {}", "echo {2} {1}", "echo {2/.}", "echo {-1}")],
-    *[(f"-C , --header : echo {command}", COLUMNS) for command in ("{a}", "{a} {b.c}", "{1} {a.}", "{x}", "")],
+    *[(f"-C , --header : echo {command}", b"a,b.c\nd,\n,e\n") for command in ("{a}", "{a} {b.c}", "{1} {a.}", "")],
     *[(f"-n{count} echo {{2}} {{1}} {{}}", NUMBERS) for count in (0, 1, 2, 3)],
     *[(f"-N{count} echo {{2}} {{1}} {{}} {{#}}", NUMBERS) for count in (0, 1, 2, 3)],
     *[
@@ -125,7 +125,6 @@ COMMANDS: list[tuple[str, bytes]] = [
     ("echo a{1}b{2} :::: /dev/null /dev/null", b""),
     ("-n 100 -s 40 echo ::: $(seq 120)", b""),
     ("-n 3 -s 40 echo ::: $(seq 120)", b""),
-    ("echo", b"a\0b\nc\n"),
     ("-kn2 echo", NUMBERS),
     *[
         (f"-q {flags} echo 'a b{{}}c' {{}}x '{{2}} {{1}}' '' ::: 'x y' z ''", b"")

@@ -105,8 +105,8 @@ def read(sources: Sequence[Source], options: ReadOptions) -> Inputs:
     """Return the arguments from all sources, or from standard input if no source is given."""
     streams = [_records(source, options) for source in sources or [Source(file="-")]]
     names: list[str] = []
-    if options.header:
-        names = [name.strip(BLANKS).removeprefix(BOM) for stream in streams for name in next(stream, [])]
+    if options.header:  # as in GNU parallel, names are not trimmed; only Windows line endings are removed
+        names = [name.rstrip("\r").removeprefix(BOM) for stream in streams for name in next(stream, [])]
     if trim := TRIMMED.get(options.trim):
         streams = [(list(map(trim, record)) for record in stream) for stream in streams]
     if len(streams) == 1:

@@ -94,11 +94,12 @@ class Template:
             raise ConfigError(
                 "{= ... =} is a Perl expression, which zmesh does not support: transform the argument in the command"
             )
-        self._positions = {name: index for index, name in enumerate(names, 1)}
-        selectors = "|".join([r"-?\d+", *map(re.escape, names)])
+        self._positions = {name.strip(): index for index, name in enumerate(names, 1) if name.strip()}
+        self._positions |= {name: index for index, name in enumerate(names, 1)}
+        selectors = "|".join([r"-?\d+", *map(re.escape, self._positions)])
         # If -I has replaced the `{}` marker, a plain {1} is no longer a placeholder. {1.} and the other transformations
         # still are.
-        untransformed = selectors if marker == "{}" else "|".join(["#", *map(re.escape, names)])
+        untransformed = selectors if marker == "{}" else "|".join(["#", *map(re.escape, self._positions)])
         inside = rf"[#%]|(?:{selectors})?(?:/\.|//|/|\.)|{untransformed}"
         self._basic, self._plus = re.compile(rf"\{{(?:{inside})\}}"), None
         if plus:
