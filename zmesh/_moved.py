@@ -6,7 +6,6 @@ Only `zmesh.stored` and the cache keys of `memo=` read these tables. The old pat
 # {old path: new path}. The modules of a package move with it, unless they have a row of their own. A module that has
 # moved twice has two rows.
 _MOVED_BEFORE_0_5 = {
-    "zmesh._runtime.worker.shell_variables": "zmesh._runtime.files.watching.shell_variables",
     "zmesh.api": "zmesh._api.functions",
     "zmesh.cluster": "zmesh._api.cluster",
     "zmesh.core": "zmesh._core",

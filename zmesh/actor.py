@@ -21,7 +21,7 @@ from zmesh._options import actors as actor_options
 from zmesh._options import arguments as signatures
 from zmesh._options.actors import ActorOptions, MethodOptions
 from zmesh._options.arguments import CallSignature
-from zmesh._options.limits import is_text
+from zmesh._options.limits import is_text, lasting_namespace
 from zmesh._runtime.session.object_ref import ActorExit, ObjectRef
 from zmesh._wire.ids import actor_identity
 from zmesh.exceptions import (
@@ -261,7 +261,12 @@ class ActorClass(Generic[C]):
             return session.actors.create(
                 self._spec, args, kwargs, wrap, name=description.name, ordered=description.ordered
             )
-        full_name = (options.namespace or session.actors.namespace, options.name)
+        namespace = options.namespace or session.actors.namespace
+        full_name = (lasting_namespace(namespace) if detached else namespace, options.name)
+        # A program without a namespace sees its own actors and the detached ones, so their names must not collide.
+        other = namespace if detached else lasting_namespace(namespace)
+        if other != full_name[0] and (found := session.actors.find(other, options.name)):
+            return self._existing(ActorHandle(found[0], session, found[1]), other)
         handle, created = session.actors.create_named(
             self._spec,
             args,
@@ -274,10 +279,14 @@ class ActorClass(Generic[C]):
             detached=detached,
             here=options.scheduling_strategy in ("DEFAULT", None),
         )
-        if not created and not options.get_if_exists:
+        return handle if created else self._existing(handle, full_name[0])
+
+    def _existing(self, handle: "ActorHandle", namespace: str) -> "ActorHandle":
+        name = self._options.name
+        if not self._options.get_if_exists:
             raise ActorAlreadyExistsError(
-                f"an actor named {options.name!r} already exists in namespace {full_name[0]!r}: get its handle with "
-                f"zmesh.get_actor({options.name!r}), or add get_if_exists=True to the options"
+                f"an actor named {name!r} already exists in namespace {namespace!r}: get its handle with "
+                f"zmesh.get_actor({name!r}), or add get_if_exists=True to the options"
             )
         return handle
 
@@ -538,7 +547,8 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
 
     Args:
         name: The `name` that the actor was created with.
-        namespace: The `namespace` that it was created with. Default: this program's namespace.
+        namespace: The `namespace` that it was created with. Default: this program's namespace. If it has not set one,
+            the detached actors of other such programs are found too.
 
     Raises:
         ActorNotFoundError: No live actor has this name. The error is also a ValueError.
@@ -557,11 +567,13 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     session = api.auto_init()
     namespace = namespace or session.actors.namespace
     found = session.actors.find(namespace, name)
+    if found is None and lasting_namespace(namespace) != namespace:
+        found = session.actors.find(lasting_namespace(namespace), name)
     if found is None:
         raise ActorNotFoundError(
             f"there is no actor named {name!r} in namespace {namespace!r}: it has not been created yet, has died, or "
-            "exited with its last handle or its program. zmesh.util.list_named_actors(all_namespaces=True) lists "
-            "the live actors"
+            "exited with its last handle or its program. Another program's actor must be detached, or both must set "
+            "the same namespace. zmesh.util.list_named_actors(all_namespaces=True) lists the live actors"
         )
     return ActorHandle(found[0], session, found[1])
 

@@ -177,7 +177,7 @@ class JobSubmissionClient:
         if isinstance(variables := dict(runtime_env or {}).get("env_vars"), Mapping):
             check_variables(variables)
         environment, submission_id = environments.check(runtime_env), submission_id or job_id
-        if "env_vars" in environment and internal.has_ray_semantics():
+        if "env_vars" in environment:
             environment["env_vars"] = environments.expand(environment["env_vars"])
         if submission_id and check_id(submission_id) in (record.job_id for record in self._jobs.all()):
             raise ValueError(f"a job with the ID {submission_id!r} already exists")

@@ -157,10 +157,6 @@ class RemoteFunction(Generic[P, T]):
                 session = auto_init()
                 if self._options.memo:  # then `_session` is never set
                     return self._call_memoized(session, args, kwargs)
-                if not self._pickles.name:  # the first call of any variant: its arguments may be code, too
-                    from zmesh._runtime.values import module_constants
-
-                    module_constants.check((self._function, args, kwargs))
                 self._register(session)
             return session.tasks.submit(self._spec, args, kwargs, self._captured_globals)
         except USER_FACING_ERRORS as error:

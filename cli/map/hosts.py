@@ -1,7 +1,6 @@
 """Finds out which hosts share the jobs' directory, and tells the user about the others."""
 
 import contextlib
-import hashlib
 import itertools
 import os
 import pathlib
@@ -17,8 +16,6 @@ from zmesh._options.archives import SCRIPT_SUFFIXES
 from zmesh.exceptions import MeshError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from . import variables
-
 COMPARED_MAX = 50_000  # how many files of a host's own copy of the directory are compared
 WATCHED_MAX = 5000  # how many of them are checked for what jobs have written
 SURVEY_TIMEOUT_S = 15.0
@@ -32,7 +29,6 @@ class Host(NamedTuple):
     is_shared: bool = False
     problem: str = ""  # why jobs cannot run there at all; it follows "where"
     changed_ns: int = 0  # when a file in its directory last changed; 1 if none counts, 0 if it is empty or missing
-    own_variables: frozenset[bytes] = frozenset()  # the portable variables that have other values there
     files: Mapping[str, tuple[int, int]] = {}  # the size and modification time of those surveyed paths that it has
 
     def problem_with(self, path: str, ours: os.stat_result, *, must_be_equal: bool = False) -> str:
@@ -63,7 +59,6 @@ class _Survey(NamedTuple):
     sent: frozenset[str]
     is_live: bool
     live: Collection[str]  # the shared directories
-    names: frozenset[bytes]  # of variables, whose values stay here, since a host may be left out
 
 
 def _look(asked: _Survey) -> tuple[Any, ...]:
@@ -86,8 +81,7 @@ def _look(asked: _Survey) -> tuple[Any, ...]:
         with contextlib.suppress(OSError):
             status = os.stat(os.path.join(here, path))
             files[path] = status.st_size, status.st_mtime_ns
-    digests = {name: hashlib.sha256(value).digest() for name, value in os.environb.items() if name in asked.names}
-    return os.uname().nodename, own, problem, changed_ns, digests, files
+    return os.uname().nodename, own, problem, changed_ns, files
 
 
 def survey(
@@ -101,7 +95,7 @@ def survey(
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
     is_live, before = shares.is_shared(directory), stamps.stamp(existing)
-    asked = _Survey(directory, before, paths, sent, is_live, shares.directories(), variables.portable())
+    asked = _Survey(directory, before, paths, sent, is_live, shares.directories())
     task = zmesh.remote(num_cpus=0, max_retries=0, name="zmesh map")(_look)
     refs = [pinned(task, node["NodeID"]).remote(asked) for node in nodes]
     ready = zmesh.wait(refs, num_returns=len(refs), timeout=SURVEY_TIMEOUT_S)[0] if refs else []
@@ -111,10 +105,9 @@ def survey(
         host = Host(node["NodeManagerHostname"], problem=f"the node did not respond within {SURVEY_TIMEOUT_S:g} s")
         try:
             if ref in ready:
-                name, theirs, problem, changed_ns, digests, files = zmesh.get(ref)
+                name, theirs, problem, changed_ns, files = zmesh.get(ref)
                 is_shared = is_live or (stamps.matches(before, theirs) and stamps.matches(theirs, after))
-                own = frozenset(one for one in digests if digests[one] != hashlib.sha256(os.environb[one]).digest())
-                host = Host(name, is_shared, problem, changed_ns, own, files)
+                host = Host(name, is_shared, problem, changed_ns, files)
         except MeshError as error:
             host = host._replace(problem=f"a task failed ({error})")
         hosts[node["NodeID"]] = host
@@ -174,17 +167,6 @@ def _statuses(directory: str, paths: Iterable[str]) -> dict[str, os.stat_result]
         with contextlib.suppress(OSError):
             statuses[path] = os.stat(os.path.join(directory, path))
     return statuses
-
-
-def report_own_variables(hosts: Sequence[Host], names: Iterable[bytes]) -> None:
-    """Say which of the variables that a command mentions have other values on these hosts."""
-    for name in sorted(names):
-        if some := [host for host in hosts if name in host.own_variables]:
-            shown = os.fsdecode(name)
-            warn(
-                "map.own_variable",
-                f"jobs on {_listed(some)} get that node's value of {shown}. To pass yours, add `--env {shown}`",
-            )
 
 
 def report_left_out(hosts: Iterable[Host], directory: str) -> None:

@@ -5,7 +5,7 @@ that are current there.
 """
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import zmesh
@@ -67,11 +67,6 @@ class Selection:
         is_undecided = self._may_leave_out and self._copies is None
         usable = filter(self._is_usable, self._members)
         return is_undecided and bool(self._members) and not any(map(self._shares, usable))
-
-    @property
-    def own_variables(self) -> frozenset[bytes]:
-        """The variables for which a surveyed node has a value of its own."""
-        return frozenset(name for host in self._hosts.values() for name in host.own_variables)
 
     @property
     def _may_leave_out(self) -> bool:
@@ -149,8 +144,8 @@ class Selection:
             self._select()
         return True
 
-    def report(self, variables: Iterable[bytes], command: str) -> None:
-        """Name the hosts that are left out, and those on which a command misses these variables, once each."""
+    def report(self, command: str) -> None:
+        """Name the hosts that are left out, once each."""
         used = {node["NodeID"]: node for node in self.nodes}
         if new := {node: host for node, host in self._hosts.items() if (node, node in used) not in self._reported}:
             from . import file_names, hosts
@@ -158,7 +153,6 @@ class Selection:
             self._reported |= {(node, node in used) for node in new}
             left_out = [host for node, host in new.items() if node not in used and (host.problem or not host.is_shared)]
             hosts.report_left_out(left_out, self._directory)
-            hosts.report_own_variables([host for node, host in new.items() if node in used], variables)
             unshared = [used[node] for node, host in new.items() if node in used and not host.is_shared]
             self._unshared += unshared
             if unshared and self._copies is None:

@@ -6,7 +6,6 @@ When a job itself runs `zmesh map`, the inner jobs run on the outer job's host. 
 named nodes instead. In that case they reserve no CPUs, because the outer job already reserves a CPU while it waits.
 """
 
-import copy
 import functools
 import itertools
 import os
@@ -18,6 +17,7 @@ import zmesh
 from zmesh import _system
 from zmesh._api import cluster, connection, growth
 from zmesh._base.log import warn
+from zmesh._options.variables import credentials
 from zmesh.exceptions import ConfigError
 
 from . import variables
@@ -72,7 +72,7 @@ class Submitter:
             # The command uses an inherited descriptor, such as one that `<(...)` creates. Other hosts cannot open that
             # descriptor, so run on this node by default.
             settings.on = settings.on or (self._job_env.node,)
-        self._name, self._command_line = " ".join(command), command_line
+        self._name = " ".join(command)
         if not settings.on:
             growth.wait_for_cpus()
         self._node_cpus = growth.node_cpus()
@@ -136,17 +136,10 @@ class Submitter:
         """Return the function that submits a batch to the nodes that are selected now."""
         nodes, on = self._selection.nodes, self._settings.on
         admitted = frozenset([self._job_env.node, *(node["NodeID"] for node in nodes)])
-        requested = variables.requested(self._settings.env)
         if admitted != self._admitted:
-            job_env = self._job_env = copy.copy(self._job_env)
-            # A host with other files may be set up differently, so it gets no more than the command asks for.
-            is_shared = self._selection.is_shared
-            job_env.defaults = variables.portable() if is_shared else variables.mentioned(self._command_line)
-            job_env.carried = requested
             self._admitted = admitted
             self._function = self._job_function()
-        has_own = self._selection.own_variables - requested
-        self._selection.report(has_own and has_own & variables.mentioned(self._command_line), command)
+        self._selection.report(command)
         function = self._function if self._job_cpus == 1 else self._function.options(num_cpus=self._job_cpus)
         if not (on or self._selection.is_restricted):
             return lambda tasks: function.remote(tasks)
@@ -270,12 +263,14 @@ def capture_environment(directory: str | None = None, **attributes: Any) -> JobE
         raise ConfigError(
             "the current directory has been deleted, so jobs cannot run in it: change to another directory"
         ) from None
+    withheld = frozenset(map(os.fsencode, credentials(os.environ))) - attributes.get("carried", frozenset())
     return JobEnvironment(
         node=connection.auto_init().information["node"],
         directory=directory,
         # Skip an environment variable with an empty name, which `env =x` can create but which cannot be passed on to a
         # job.
-        environment={name: value for name, value in os.environb.items() if name},
+        environment={name: value for name, value in os.environb.items() if name and name not in withheld},
+        withheld=withheld,
         inherited=InheritedState.of_this_process(),
         shell=os.environ.get("PARALLEL_SHELL") or _calling_shell() or os.environ.get("SHELL") or "/bin/sh",
         **attributes,

@@ -1,4 +1,4 @@
-"""A program is told when a task uses a variable or a file that differs on its host, and only then."""
+"""A program is told when a task uses a file that differs on its host, and only then."""
 
 import pathlib
 import signal
@@ -24,31 +24,13 @@ def in_task(body):
     return f"import glob, shutil, tempfile\ndef task():\n{lines}zmesh.get(on(1, task).remote())\n"
 
 
-@pytest.mark.expects_warnings("files.shell_variable")
-def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
-    read = {
-        "ITEM": "os.environ.get('ITEM')",
-        "GETENV": "os.getenv('GETENV'), os.getenv('GETENV')",
-        "TESTED": "'TESTED' in os.environ",
-        "EXPANDED": "os.path.expandvars('$EXPANDED/a')",
-        "COMMAND": "subprocess.run(': $COMMAND', shell=True)",
-        "SCRIPT": "subprocess.run([sys.executable, 'tool.py'])",
-    }
-    silent = {
-        "UNREAD": "dict(os.environ), os.environ.copy(), {**os.environ}",
-        "COLUMNS": "shutil.get_terminal_size()",
-        "SSH_TTY": "os.getenv('SSH_TTY')",
-        "OF_TASK": "os.environ['OF_TASK'] = 'own'; os.getenv('OF_TASK')",
-        "OF_COMMAND": "os.system('OF_COMMAND=1 printenv OF_COMMAND')",
-        "PASSED": "assert os.environ['PASSED'] == 'secret'",
-        "DELETED": "assert 'DELETED' not in os.environ",
-    }
-    setup = "zmesh.init(runtime_env={'env_vars': {'PASSED': os.environ['PASSED']}})\ndel os.environ['DELETED']\n"
-    project = Project(cluster, {"tool.py": "import os; os.getenv('SCRIPT')"})
-    code = setup + in_task("\n".join([*silent.values(), *read.values()]))
-    err = project.run(code, env=dict.fromkeys([*read, *silent], "secret"))
-    assert sorted(line.split()[11].rstrip(",") for line in err.splitlines()) == sorted(read), err
-    assert "secret" not in err
+def test_each_variable_of_the_shell_reaches_tasks_except_those_of_the_machine_and_credentials(cluster):
+    sent = {"SCALE": "10", "MAX_TOKENS": "5", "NAMED_TOKEN": "a", "PASSED_KEY": "b", "ZMESH_SEND_ENV": "NAMED_TOKEN"}
+    kept = {"SSH_TTY": "c", "HF_TOKEN": "d", "DATABASE_URL": "postgres://ann:e@db/x", "DELETED": "f"}
+    setup = "zmesh.init(runtime_env={'env_vars': {'PASSED_KEY': 'b'}})\ndel os.environ['DELETED']\n"
+    body = f"assert os.environ.items() >= {sent}.items() and not os.environ.keys() & {set(kept)}"
+    assert Project(cluster).run(setup + in_task(body), env=sent | kept) == ""
+    assert "only with ZMESH_SEND_ENV=HF_TOKEN" in Project(cluster).run(in_task("os.environ['HF_TOKEN']"), 1, env=kept)
 
 
 @pytest.mark.parametrize(
@@ -182,21 +164,9 @@ def test_an_import_is_not_taken_for_a_listing(cluster):
     assert project.run(in_task(f"sys.path.append({str(site)!r})\nimport lister\nlister.version('a/*')")) == ""
 
 
-@pytest.mark.expects_warnings("files.shell_variable")
-def test_the_time_zone_of_the_shell_applies_and_its_hash_seed_is_named(cluster):
-    code = in_task("assert time.localtime(0).tm_hour == 9")
-    (line,) = Project(cluster).run(code, env={"TZ": "JST-9", "PYTHONHASHSEED": "1"}).splitlines()
-    assert "environment variable PYTHONHASHSEED" in line
-
-
-@pytest.mark.parametrize("origin", ["dir_info", "archive_info"])
-@pytest.mark.expects_warnings("files.shell_variable")
-def test_a_package_that_was_installed_from_a_directory_counts_as_the_users_code(cluster, origin):
-    site = pathlib.Path(cluster.hosts.config_home, origin, "site-packages")
-    write(site / "mine.py", "import os\ndef read(): return os.getenv('RATE')")
-    write(site / "mine-1.0.dist-info/direct_url.json", f'{{"{origin}": {{}}}}')
-    code = f"sys.path.append({str(site)!r})\nimport mine\nzmesh.get(on(1, mine.read).remote())"
-    assert ("variable RATE" in Project(cluster).run(code, env={"RATE": "5"})) == (origin == "dir_info")
+def test_the_time_zone_and_the_hash_seed_of_the_shell_apply(cluster):
+    code = "expected = hash('word')\n" + in_task("assert (time.localtime(0).tm_hour, hash('word')) == (9, expected)")
+    assert Project(cluster).run(code, env={"TZ": "JST-9", "PYTHONHASHSEED": "1"}) == ""
 
 
 def test_the_observed_functions_behave_as_before(cluster):
@@ -257,8 +227,8 @@ def test_the_note_on_a_missing_file_is_printed_once(cluster):
     assert Project(cluster).run(in_task("open('absent')"), 1).count("The task ran on the host host-1") == 1
 
 
-@pytest.mark.expects_warnings("files.shell_variable", "files.written_by_detached")
-def test_the_files_and_variables_of_a_serve_replica_are_announced(cluster):
+@pytest.mark.expects_warnings("files.written_by_detached")
+def test_a_serve_replica_gets_variables_and_its_files_are_announced(cluster):
     code = """
 import logging
 from zmesh import serve
@@ -266,16 +236,15 @@ from zmesh import serve
 @serve.deployment(ray_actor_options={"resources": {"h1": 0.01}})
 class Writer:
     def __call__(self):
-        save("answer", os.getenv("MODEL", ""))
+        save("answer", os.environ["MODEL"])
 
 warnings, handler = [], logging.StreamHandler()
 handler.addFilter(lambda record: warnings.append(record) or True)
 logging.getLogger("zmesh.files").addHandler(handler)
 serve.run(Writer.bind(), route_prefix=None).remote().result()
-while len(warnings) < 2:
+while not warnings:
     time.sleep(0.05)
 serve.shutdown()
 """
     err = Project(cluster).run(code, env={"MODEL": "large"})
-    assert "read the environment variable MODEL" in err
     assert "-project/answer on the host host-1. Such files do not come back" in err

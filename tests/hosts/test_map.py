@@ -258,15 +258,14 @@ def test_a_client_retries_failed_jobs_where_their_files_are(lab):
         assert project.run(retry).stdout == ""
 
 
-@pytest.mark.expects_warnings("map.own_variable")
-def test_variables_of_a_host_are_kept(lab):
-    line = f"export TOOLS=/absent; zmesh map --on {lab.hosts.address(2)} %s 'echo $HOME $TOOLS' ::: x"
+def test_jobs_get_all_variables_except_those_of_the_machine_and_credentials(lab):
+    line = f"TOOLS=/absent MY_TOKEN=t zmesh map --on {lab.hosts.address(2)} %s 'echo $HOME $TOOLS $MY_TOKEN' ::: x"
     project = Project(lab, MEMBER)
     for place in "", f"cd {lab.hosts.config_home}; ":
-        done = project.run(place + line % "")
-        assert done.stdout == f"{lab.hosts.home(2)} /usr x\n"
-        assert "jobs on host-2 get that node's value of TOOLS" in done.stderr
-    assert project.run(line % "--env TOOLS").stdout == f"{lab.hosts.home(2)} /absent x\n"
+        assert project.run(place + line % "").stdout == f"{lab.hosts.home(2)} /absent x\n"
+    assert project.run(line % "--env MY_TOKEN").stdout == f"{lab.hosts.home(2)} /absent t x\n"
+    here = f"MY_TOKEN=t zmesh map --on {lab.hosts.address(MEMBER)} 'echo $MY_TOKEN' ::: x"
+    assert project.run(here).stdout == "t x\n"
 
 
 def test_exec_restricts_no_threads_and_causes_no_warnings(lab):

@@ -99,8 +99,7 @@ print(json.dumps(zmesh.get(read.options(scheduling_strategy=On("{cluster.node_id
         assert ("a task found /tmp/job/lab/local" in done.stderr) == (rate_there == 1)
 
 
-@pytest.mark.expects_warnings("program.different_module")
-def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_reported():
+def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_refused():
     with Cluster(2) as cluster:
         cluster.start()
         for host in range(2):
@@ -111,6 +110,7 @@ rate = zmesh.remote(lambda: rates.RATE)
 zmesh.get(rate.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=False)).remote())
 """
         done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", "PYTHONPATH=/tmp/lib", sys.executable, "-c", code])
+        assert done.returncode == 1
         assert "/tmp/lib/rates.py on " in done.stderr
 
 

@@ -7,9 +7,9 @@ import msgpack
 import pytest
 
 from zmesh._runtime.host import packages
-from zmesh._runtime.program import package_versions
-from zmesh._runtime.program.outdated_modules import ModuleWatch
+from zmesh._runtime.program import outdated_modules, package_versions
 from zmesh._runtime.program.package_versions import HOSTS_NAMED_MAX, ImportWatch, VersionWarnings
+from zmesh.exceptions import RuntimeEnvError
 
 
 def test_a_version_is_reported_for_a_limited_number_of_hosts_but_another_one_still_is():
@@ -44,17 +44,20 @@ def test_a_distribution_that_only_a_subprocess_imports_is_reported(tmp_path, mon
     assert sorted(name for name, _ in reports) == ["first", "second", "tool"]
 
 
-@pytest.mark.expects_warnings("program.different_module")
-def test_a_module_that_differs_matters_only_once_it_is_imported(tmp_path, monkeypatch, caplog):
+def test_a_module_that_differs_matters_only_once_it_is_imported(tmp_path, monkeypatch):
     (path := tmp_path / "settings_of_host.py").write_text("RATE = 1")
     monkeypatch.syspath_prepend(tmp_path)
-    watch = ModuleWatch(zlib.compress(msgpack.packb([(bytes(path), zlib.crc32(b"RATE = 2"))])))
-    watch.check()
-    assert not caplog.text
-    __import__(path.stem)
-    watch.check()
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    same, other = (msgpack.packb({path.stem: zlib.crc32(text)}) for text in (b"RATE = 1", b"RATE = 2"))
+    outdated_modules.require(other)
+    with pytest.raises(RuntimeEnvError, match=r"settings_of_host\.py on the host"):
+        __import__(path.stem)
+    outdated_modules.require(same)
+    assert __import__(path.stem).RATE == 1
+    with pytest.raises(RuntimeEnvError):
+        outdated_modules.require(other)
+    outdated_modules.require(None)
     del sys.modules[path.stem]
-    assert str(path) in caplog.text
 
 
 def test_the_list_of_distributions_follows_installations_and_the_order_of_the_path(tmp_path, monkeypatch):

@@ -28,14 +28,13 @@ def test_a_private_node_is_replaced_by_hosts_that_share_nothing(tmp_path, separa
     until(lambda: not separate_hosts.pids())
 
 
-@pytest.mark.expects_warnings("files.shell_variable")
-def test_so_is_that_of_a_subprocess_whose_variables_stay_on_its_host(tmp_path):
+def test_so_is_that_of_a_subprocess_whose_credentials_stay_on_its_host(tmp_path):
     code = """
 import os, socket, zmesh
 def describe():
-    return socket.gethostname() == "host-0", os.environ.get("ONLY_HERE")
+    return socket.gethostname() == "host-0", os.environ.get("MY_TOKEN")
 print(describe(), zmesh.get(zmesh.remote(describe).remote()))
 """
-    environment = os.environ | {"ONLY_HERE": "1"}
+    environment = os.environ | {"MY_TOKEN": "1"}
     output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=environment, text=True, timeout=60)
     assert output == "(True, '1') (False, None)\n"

@@ -12,7 +12,6 @@ import pytest
 from tests.serve.in_process_server import fetch, serving
 from zmesh import serve
 from zmesh._api import internal
-from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import ConfigError
 from zmesh.serve._module_apps import pack
 from zmesh.serve._server.route_annotations import check_annotations
@@ -108,39 +107,6 @@ def test_the_copy_of_a_changed_app_replaces_the_variables_of_its_module(served, 
 def test_a_copy_is_refused_if_replacing_the_variables_could_be_wrong(served, more, options):
     with pytest.raises(ConfigError, match="which then lacks the middleware"):
         served(SOURCE + more, GUARDS["middleware"], **options)
-
-
-SETTINGS = """
-import os
-RATE = 1
-CFG: dict = {"modes": {"a", "b"}}
-MODEL = None
-HOST = os.urandom(8)
-PORT = 0
-if True:
-    PORT = os.urandom(8)
-INFO = {}
-INFO["host"] = os.urandom(8)
-
-@app.get("/settings")
-def settings():
-    return RATE, CFG, MODEL, HOST, PORT, INFO
-"""
-CHANGES = {
-    "RATE": lambda shop: setattr(shop, "RATE", 5),
-    "CFG": lambda shop: shop.CFG["modes"].add("c"),
-    "MODEL": lambda shop: setattr(shop, "MODEL", object()),
-}
-
-
-@pytest.mark.parametrize("name", CHANGES)
-@pytest.mark.parametrize("target", ["app", "settings"])
-@pytest.mark.expects_warnings("program.module_variable")
-def test_a_variable_that_the_driver_has_changed_gets_a_warning(served, caplog, monkeypatch, name, target):
-    for table, empty in {"module_specs": {}, "reimport_counts": {}, "spec_module_count": 0}.items():
-        monkeypatch.setattr(PROCESS, table, empty)  # other tests have imported the module, which counts as a reload
-    served(SOURCE + SETTINGS, CHANGES[name], lambda shop: getattr(shop, target))
-    assert [f"module_shop.{name} " in message for message in caplog.messages] == [True]
 
 
 @pytest.mark.parametrize("more", [LOCK, CLASS])

@@ -5,8 +5,7 @@ import os
 
 import pytest
 
-from zmesh.util.collective import _rendezvous
-from zmesh.util.collective._rendezvous import EXPLICIT_SCOPE_PREFIX, Rendezvous
+from zmesh.util.collective._rendezvous import Rendezvous
 
 
 def gather(members, timeout_s=60.0):
@@ -30,14 +29,5 @@ def test_programs_form_their_own_groups(order):
     assert gather(members) == [[scope] * 2 for scope, _ in members]
 
 
-def test_incomplete_groups_of_two_programs_merge_instead_of_timing_out():
-    assert gather([(b"a", 0), (b"b", 1)], timeout_s=1) == [[b"a", b"b"]] * 2
-
-
-def test_incomplete_groups_merge_after_the_delay_despite_a_long_timeout(monkeypatch):
-    monkeypatch.setattr(_rendezvous, "MERGE_DELAY_S", 0.05)
-    assert gather([(b"a", 0), (b"b", 1)], timeout_s=1e6) == [[b"a", b"b"]] * 2
-
-
-def test_listed_members_never_join_another_program():
-    assert gather([(EXPLICIT_SCOPE_PREFIX + b"a", 0), (b"b", 1)], timeout_s=0.2) == [None, None]
+def test_incomplete_groups_of_two_programs_time_out():
+    assert gather([(b"a", 0), (b"b", 1)], timeout_s=0.2) == [None, None]

@@ -4,6 +4,7 @@ import inspect
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._base.user_modules import is_zmesh_module
 from zmesh._options import arguments as signatures
 from zmesh._options.actors import ASYNC_CONCURRENCY, ActorOptions, MethodOptions
 from zmesh._options.arguments import CallSignature
@@ -24,6 +25,7 @@ class Description:
         max_task_retries: As in the actor's options.
         max_pending_calls: As in the actor's options.
         groups: The names of the actor's concurrency groups.
+        is_internal: Whether it is one of zmesh's async actors, whose calls end when nobody awaits them any more.
     """
 
     name: str
@@ -32,6 +34,7 @@ class Description:
     max_task_retries: int
     max_pending_calls: int
     groups: tuple[str, ...]
+    is_internal: bool = False
 
 
 def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
@@ -55,8 +58,9 @@ def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
         methods[name] = distinct.setdefault(entry, entry)
     concurrency = options.max_concurrency or (ASYNC_CONCURRENCY if is_async else 1)
     ordered = concurrency == 1 and not groups
+    is_internal = is_async and any(is_zmesh_module(str(base.__module__)) for base in cls.__mro__)
     description = Description(
-        cls.__qualname__, methods, ordered, options.max_task_retries, options.max_pending_calls, groups
+        cls.__qualname__, methods, ordered, options.max_task_retries, options.max_pending_calls, groups, is_internal
     )
     return is_async, description
 

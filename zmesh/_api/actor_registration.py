@@ -84,6 +84,8 @@ def register_method(
     retries = description.max_task_retries if options.max_task_retries is None else options.max_task_retries
     retry = options.retry_exceptions
     worker_options: dict[str, Any] = {"method": name}
+    if description.is_internal:
+        worker_options["internal"] = True
     if options.concurrency_group:
         worker_options["group"] = options.concurrency_group
     if options.generator_backpressure and options.generator_backpressure > 0:

@@ -130,8 +130,8 @@ def init(
             the user's cache.
         spill_bytes_max: Maximum number of bytes to spill. By default, spilling stops when 5 % of the disk is left.
         spill_compression: Compression of spilled objects, "none" or "lz4".
-        namespace: The namespace in which this program looks up named actors. Default: "default", which all programs
-            share.
+        namespace: The namespace in which this program looks up named actors. Default: one of its own, except for
+            detached actors, which all such programs share in the namespace "default".
         runtime_env: Environment variables, files and packages for all tasks of this program. See
             docs/guides/runtime-env.md.
         labels: Node labels by which tasks can select the node, as `{label: value}` with string values.
@@ -139,10 +139,9 @@ def init(
         preload: Modules to import once on each host, for all its workers, before tasks need them.
         memo: The folder or URL in which functions with `memo=True` cache their results. Default: the value of
             `ZMESH_MEMO`.
-        ray_semantics: Behave as Ray does where zmesh differs on purpose, in this program and its tasks: a cancelled
-            `await` leaves the task running, work that no node can run stays pending, `ObjectRefGenerator.completed()`
-            returns a ref, and a finished training run resumes if its name is used again. Default: True under `zmesh
-            as-ray`, otherwise False.
+        ray_semantics: Behave as Ray does where zmesh differs on purpose, in this program and its tasks: work that
+            no node can run stays pending, tasks without `num_gpus` see all GPUs, and others that docs/start/as-ray.md
+            lists. Default: True under `zmesh as-ray`, otherwise False.
         share: Directories of this machine that tasks and actors on all hosts see live, at the same paths. Default:
             those in `ZMESH_SHARE`, separated by colons. See docs/guides/files.md.
         others: Settings of Ray that zmesh does not support. They are accepted only with values that have no effect.
@@ -264,6 +263,8 @@ def _start_session(
         settings = init_settings.node_settings(arguments) | {"any_python": any_python, "worker_ahead": worker_ahead}
         session = _connect(arguments, settings, parent_node)
         on_error.callback(session.shutdown)
+        if session.information.get("relay") or session.information.get("private") is False:
+            environment = _with_interpreter_variables(environment or {})
         if environment:
             session.environments.enter(environment)
         on_error.pop_all()
@@ -272,6 +273,14 @@ def _start_session(
     if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process() is not None:
         # A process that `multiprocessing` has forked skips `atexit`. This finalizer is the last to run there.
         sys.modules["multiprocessing.util"].Finalize(None, _fetch_files_of_child, exitpriority=-sys.maxsize)
+
+
+def _with_interpreter_variables(environment: dict[str, Any]) -> dict[str, Any]:
+    """Add variables such as PYTHONOPTIMIZE, for which the workers of a node that others have started need a restart."""
+    from zmesh._runtime.program.state import interpreter_variables
+
+    variables = interpreter_variables()
+    return environment | {"env_vars": variables | environment.get("env_vars", {})} if variables else environment
 
 
 def _fetch_files_of_child() -> None:

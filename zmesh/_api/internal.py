@@ -27,7 +27,7 @@ from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
-from zmesh._runtime.values import definitions, module_constants, serialization
+from zmesh._runtime.values import definitions, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
 from zmesh._runtime.values.importability import is_by_value
@@ -225,11 +225,6 @@ def serialize(value: object, what: str) -> tuple[bytes, list[Any]]:
     """
     packed = serialization.pack(value, what)
     return serialization.to_inline(packed), packed.refs
-
-
-def check_module_variables(code: object) -> None:
-    """Warn if the functions and classes in `code` read a variable of a module that this program has changed."""
-    module_constants.check(code)
 
 
 def is_serializing() -> bool:

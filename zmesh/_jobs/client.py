@@ -23,7 +23,7 @@ from zmesh._jobs.record import Order, Record, Upload
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
-from zmesh._options.limits import JOB_CONFIG_VARIABLE, SHARE_VARIABLE, is_amount, is_text
+from zmesh._options.limits import SHARE_VARIABLE, is_amount, is_text
 from zmesh._replication.peers import START_TIMEOUT_S
 from zmesh._replication.record import COPIES, PENDING, merged, ranked
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
@@ -74,7 +74,7 @@ class Jobs:
             num_cpus: CPUs to reserve.
             working_dir: A directory to upload and run in. With None, the job runs in this program's current directory,
                 which must exist on its host.
-            environment: Variables to add to this program's environment.
+            environment: Variables to add to this program's environment. They are sent even if they are credentials.
             metadata: Strings to store with the job.
             resources: Other resources to reserve: {"GPU", "memory" or a custom name: amount}.
             excludes: Patterns of files in `working_dir` to leave out.
@@ -108,7 +108,6 @@ class Jobs:
         python = next(iter(versions.values()), "")  # this program's version, if any member has it
         live_nodes = [node for node, version in versions.items() if version == python]
         job_environment.check_supported(runtime_env or {})
-        variables = {name: value for name, value in os.environ.items() if name != JOB_CONFIG_VARIABLE}
         order = Order(
             job_id,
             name,
@@ -120,7 +119,7 @@ class Jobs:
             num_cpus=num_cpus,
             resources={key: amount for key, amount in resources.items() if amount},
             directory=os.getcwd(),
-            environment=internal.keep_stand_in(variables | dict(environment)),
+            environment=internal.keep_stand_in(job_environment.submitted_variables(environment)),
             runtime_env=json.loads(json.dumps(runtime_env or {})),  # the job's programs receive it as JSON
             is_env_for_tasks=runtime_env is not None and job_environment.applies_to_tasks(runtime_env),
             has_ray_semantics=runtime_env is not None and internal.has_ray_semantics(),

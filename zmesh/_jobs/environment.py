@@ -8,6 +8,7 @@ from typing import Any
 from zmesh._api import internal
 from zmesh._jobs.record import Order
 from zmesh._options import archives
+from zmesh._options import variables as shell
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
 from zmesh.exceptions import ConfigError, RuntimeEnvError
 
@@ -29,6 +30,16 @@ def applies_to_tasks(runtime_env: Mapping[str, Any]) -> bool:
     """Return whether the environment of a job that this program submits also applies to the job's tasks."""
     # If it does not, they run in the command's directory and follow its variables, like the tasks of any other program.
     return internal.has_ray_semantics() or any(key not in _COMMAND_KEYS for key in runtime_env)
+
+
+def submitted_variables(given: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables for a job's record: this program's without its credentials, and the given ones."""
+    left_out = {JOB_CONFIG_VARIABLE, *shell.credentials(os.environ)}
+    submitted = {name: value for name, value in os.environ.items() if name not in left_out} | dict(given)
+    # The given ones count as named, also when the job's program sends variables to its tasks.
+    if names := sorted(given.keys() - shell.portable(given).keys()):
+        submitted[shell.NAMED] = ",".join([*shell.named(submitted), *names])
+    return submitted
 
 
 def module_files(runtime_env: Mapping[str, Any], *, as_ray: bool) -> list[archives.File]:

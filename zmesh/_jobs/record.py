@@ -69,6 +69,11 @@ class Order(ReplicatedOrder):
         """Return the order without its large fields."""
         return replace(self, package=None, environment={}, runtime_env={}, script_checksums={})
 
+    def without_variables(self) -> Self:
+        """Return the order without the values of environment variables, which a finished job no longer needs."""
+        runtime_env = {key: value for key, value in self.runtime_env.items() if key != "env_vars"}
+        return replace(self, environment={}, runtime_env=runtime_env)
+
 
 class Attempt(NamedTuple):
     """An interrupted attempt. It wrote `written` bytes, which end with `output`."""

@@ -9,7 +9,7 @@ import fcntl
 import os
 import shutil
 from collections.abc import Iterable, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -129,14 +129,7 @@ class RecordFiles:
                 self._orders.delete(name)
                 del self._saved[name]
             for name, record in records.items():
-                previous = self._saved.get(name)
-                if previous is None or previous.order != record.order:  # an order is large, and rarely changes
-                    upload = record.order.upload and tuple(record.order.upload)
-                    self._orders.save(name, _fields(record.order) | {"format": FORMAT, "upload": upload})
-                if previous != record:
-                    earlier = [tuple(attempt) for attempt in record.earlier]
-                    self._states.save(name, _fields(record) | {"earlier": earlier})
-                    self._saved[name] = record
+                self._save_one(name, record)
         except OSError as error:
             if self._last_save_succeeded:
                 warn(
@@ -151,6 +144,19 @@ class RecordFiles:
                         self._states.delete(name)
         else:
             self._last_save_succeeded = True
+
+    def _save_one(self, name: str, record: Record) -> None:
+        previous = self._saved.get(name)
+        if record.is_finished:
+            record = replace(record, order=record.order.without_variables())
+        if previous == record:
+            return
+        # The state is first, or a crash could leave an unfinished job without its variables.
+        self._states.save(name, _fields(record) | {"earlier": [tuple(attempt) for attempt in record.earlier]})
+        if previous is None or previous.order != record.order:  # an order is large, and rarely changes
+            upload = record.order.upload and tuple(record.order.upload)
+            self._orders.save(name, _fields(record.order) | {"format": FORMAT, "upload": upload})
+        self._saved[name] = record
 
 
 def _file_names(folder: str, kind: str) -> list[str]:

@@ -23,7 +23,7 @@ from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import Order
 from zmesh._options.job_directories import hold, suffix_for
 from zmesh._options.limits import SHARE_VARIABLE
-from zmesh._options.variables import GPUS, HOST_PATHS
+from zmesh._options.variables import GPUS, credentials, portable
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 
@@ -150,25 +150,22 @@ class JobRunner:
 
 def _variables(order: Order, node: str, name: str) -> dict[str, str]:
     """Return the environment variables of a job on the node with this ID and name."""
-    environment = dict(order.environment)
+    environment, of_node = dict(order.environment), node_variables()
     explicit = order.runtime_env.get("env_vars", {})
-    if order.home != node:
-        # Paths are specific to a host, so use this host's values unless the user has set them explicitly.
-        from_host = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
-        from_host |= _activation(environment)
-        from_submitter = {
-            key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"
-        }
+    if order.home == node:
+        environment = {key: of_node[key] for key in credentials(of_node)} | environment
+    else:
         # Make `python` the node's interpreter, which has zmesh. A node started by ssh has only a minimal PATH.
-        from_host["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), from_host.get("PATH", os.defpath)))
-        environment = with_local_stand_in(
-            from_submitter | from_host | {key: environment[key] for key in explicit if key in environment}
-        )
+        path = os.pathsep.join((os.path.dirname(sys.executable), of_node.get("PATH", os.defpath)))
+        # The settings of zmesh configure the job's program, except for those of a node.
+        settings = {key for key in environment if key.startswith("ZMESH_") and key != "ZMESH_CACHE_DIR"}
+        named = {key: value for key, value in environment.items() if key in settings or key in explicit}
+        environment = with_local_stand_in(of_node | {"PATH": path} | portable(environment) | named)
     if order.has_ray_semantics:
         # As in Ray, inherit the node's variables and GPUs, which launch scripts set before they call `ray start`.
         submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
         address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
-        environment = node_variables() | submitted | {"RAY_ADDRESS": address}
+        environment = of_node | submitted | {"RAY_ADDRESS": address}
     environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.id}
     if order.resources.get("GPU"):  # expose only the reserved GPUs
         environment = {key: value for key, value in environment.items() if key not in GPUS}
@@ -190,13 +187,6 @@ def _unpack(package: bytes, log: str) -> str:
             os.chmod(path := archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
             os.utime(path, (uploaded_s, uploaded_s))
     return directory
-
-
-def _activation(submitted: dict[str, str]) -> dict[str, str]:
-    """Return the variables of this host's conda environment, such as GDAL_DATA, except those that the user has set."""
-    prefix, theirs = os.environ.get("CONDA_PREFIX"), submitted.get("CONDA_PREFIX")
-    of_user = {key for key, value in submitted.items() if not (theirs and theirs in value)}
-    return {key: value for key, value in os.environ.items() if prefix and prefix in value and key not in of_user}
 
 
 def _with_paths_of_copy(command: str, root: str, copy: str) -> str:

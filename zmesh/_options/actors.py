@@ -7,7 +7,7 @@ from zmesh._base.dataclass import dataclass, defaults_of
 from zmesh._base.validation import INT32_MAX, check_integer, is_integer
 from zmesh._options import environments as envs
 from zmesh._options import tasks as opts
-from zmesh._options.limits import STREAMING, check_retries, is_amount, is_text
+from zmesh._options.limits import STREAMING, check_retries, is_amount, is_text, lasting_namespace
 from zmesh._options.tasks import TaskOptions
 from zmesh.exceptions import ConfigError
 
@@ -128,7 +128,7 @@ def checkpoint_plan(options: ActorOptions, cls: type[Any], namespace: str) -> tu
     for needed in ("__zmesh_save__", "__zmesh_restore__"):
         if not callable(getattr(cls, needed, None)):
             raise ConfigError(f"checkpoint= requires {cls.__qualname__} to define {needed}; see docs/guides/caching.md")
-    name = f"{options.namespace or namespace}/{options.name}" if options.name else ""
+    name = f"{lasting_namespace(options.namespace or namespace)}/{options.name}" if options.name else ""
     return options.checkpoint, name, options.checkpoint_s
 
 

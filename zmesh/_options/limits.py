@@ -1,6 +1,7 @@
 """Validation of the amounts, counts, timeouts and strings in options. The limits ensure that they fit in a message."""
 
 import os
+import re
 from typing import Any
 
 from zmesh._base.validation import INT32_MAX, check_integer
@@ -12,7 +13,8 @@ SHARE_VARIABLE = "ZMESH_SHARE"
 SHARE_ADVICE = f"With {SHARE_VARIABLE}=DIRECTORY, tasks on all hosts read and write the program's own files"
 MEMO_VARIABLE = "ZMESH_MEMO"  # holds the folder for memo=True; tasks inherit it from their program
 JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # in a job: JSON with "runtime_env" and "metadata"
-DEFAULT_NAMESPACE = "default"  # one for the whole mesh: programs without `namespace=` find each other's actors
+DEFAULT_NAMESPACE = "default"  # for the detached actors of all programs without `namespace=`
+OWN_NAMESPACE_PREFIX = "program-"  # with random digits, the namespace of such a program's other actors
 HEAD_RESOURCE = "node:__internal_head__"
 TRUSTED_LABEL = "trusted-network"  # of a node on which frameworks may listen without authentication
 HEAD_LABEL = "ray-head"  # of the node that `ray start --head` has started
@@ -63,3 +65,14 @@ def is_address_resource(name: str) -> bool:
     """Return whether a resource name selects a node: it has the form "node:<IP address>", or is HEAD_RESOURCE."""
     kind, _, address = name.partition(":")
     return kind == "node" and ("." in address or ":" in address or name == HEAD_RESOURCE) and "@" not in address
+
+
+def own_namespace() -> str:
+    """Return a new namespace for a program that has not chosen one."""
+    return f"{OWN_NAMESPACE_PREFIX}{os.urandom(8).hex()}"
+
+
+def lasting_namespace(namespace: str) -> str:
+    """Return the namespace in which a program with this one names what outlives it."""
+    is_own = re.fullmatch(f"{OWN_NAMESPACE_PREFIX}[0-9a-f]{{16}}", namespace)
+    return DEFAULT_NAMESPACE if is_own else namespace

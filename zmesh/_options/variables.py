@@ -1,17 +1,53 @@
-"""The environment variables that belong to a worker or a host, and that a program therefore does not pass on."""
+"""Which of a program's environment variables reach other hosts: all but those of the machine, and credentials.
+
+Tasks, jobs and `zmesh map` share this rule. docs/reference/configuration.md has the same lists.
+"""
 
 import re
+from collections.abc import Mapping
 
 GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 PER_WORKER = (*GPUS, "OMP_NUM_THREADS")  # each worker sets these for the CPUs and GPUs of its task
-HOST_PATHS = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # like XDG_*, another host keeps its own in any case
+HOST_PATHS = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # another host keeps its own even if the program sets them
+NAMED = "ZMESH_SEND_ENV"  # names, separated by commas, that are sent although they are on the lists below
+
 _OF_A_HOST = (
-    r"HOST(NAME)?|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|DISPLAY|TMP|TEMP|BASH_ENV|ENV"
-    r"|(XDG|SSH|DBUS|LD|DYLD|ZMESH|SLURM|PBS|CONDA)_\w+|PYTHON(HOME|EXECUTABLE)|VIRTUAL_ENV|\w+_VISIBLE_DEVICES"
-    r"|(?i:\w+_PROXY)|SSL_CERT_\w+|\w+_(CA_BUNDLE|CAINFO|CA_CERTS)|KRB5CCNAME"
+    r"HOST(NAME)?|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|DISPLAY|TMP|TEMP|BASH_ENV|ENV|KRB5CCNAME"
+    r"|(XDG|SSH|DBUS|LD|DYLD|ZMESH|SLURM|PBS|LSB|SGE|PMIX?|KUBERNETES|CONDA|HOMEBREW|LMOD|XPC|__CF)_\w+"
+    r"|PYTHON(HOME|EXECUTABLE)|VIRTUAL_ENV|(JAVA|CUDA|ROCM|HF)_(HOME|PATH)|(C|LIBRARY_|PKG_CONFIG_|MAN|MODULE)PATH"
+    r"|\w+_(VISIBLE_DEVICES|SOCKET_IFNAME)|(?i:\w+_PROXY)|SSL_CERT_\w+|\w+_(CA_BUNDLE|CAINFO|CA_CERTS)"
 )
+_CREDENTIAL = (
+    r"(?i).*(SECRET|PASSWORD|PASSWD|PASSPHRASE|CREDENTIAL|API_?KEY|ACCESS_KEY|PRIVATE_KEY|CONNECTION_STRING).*"
+    r"|(.*_)?(TOKEN|PASS|PWD|PAT|AUTH|COOKIE|DSN|WEBHOOK(_URL)?)|.*(?<!SORT)(?<!GROUP)(?<!JOIN)(?<!PARTITION)_KEY"
+    r"|AWS_(\w*PROFILE|\w+_FILE|ROLE_\w+|CONTAINER_\w+)|KUBECONFIG"
+)
+_PASSWORD_IN_VALUE = r"(?i)://[^/\s:]*:[^/\s]+@|\bpassword="
 
 
-def describes_host(name: str) -> bool:
-    """Return whether a variable describes a host, its network or a login on it, so that hosts differ in it."""
-    return name in HOST_PATHS or bool(re.fullmatch(_OF_A_HOST, name))
+def is_credential(name: str, value: str) -> bool:
+    """Return whether a variable has one of the usual names of a credential, or is a URL with a password."""
+    return bool(re.fullmatch(_CREDENTIAL, name) or re.search(_PASSWORD_IN_VALUE, value))
+
+
+def named(environment: Mapping[str, str]) -> list[str]:
+    """Return the variables that the user has asked to send in any case."""
+    return environment.get(NAMED, "").replace(",", " ").split()
+
+
+def portable(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that are sent to other hosts."""
+    always = {NAMED, *named(environment)}
+    conda_prefix = environment.get("CONDA_PREFIX")  # its activation sets paths, such as GDAL_DATA
+
+    def stays(name: str, value: str) -> bool:
+        is_of_host = name in HOST_PATHS or name in PER_WORKER or re.fullmatch(_OF_A_HOST, name)
+        return bool(is_of_host or (conda_prefix and f"{conda_prefix}/" in value)) or is_credential(name, value)
+
+    return {name: value for name, value in environment.items() if name in always or not stays(name, value)}
+
+
+def credentials(environment: Mapping[str, str]) -> list[str]:
+    """Return the names of the credentials that stay on this host."""
+    always = named(environment)
+    return [name for name, value in environment.items() if name not in always and is_credential(name, value)]

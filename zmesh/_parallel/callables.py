@@ -40,14 +40,16 @@ class Captured:
         rest: The callable without its code, or None if it is a function or class within the code. In local mode this is
             the callable itself, which then shares its variables with the program.
         error: The exception raised while pickling it, if any.
+        variables: Those of its code.
     """
 
-    __slots__ = ("code", "error", "rest")
+    __slots__ = ("code", "error", "rest", "variables")
 
     def __init__(self, code: Pickled | None, rest: Rest, error: BaseException | None = None) -> None:
         self.code = code
         self.rest = rest
         self.error = error
+        self.variables: CapturedGlobals | None = None
 
     def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple["Captured", Any, dict[str, Any]]:
         """Return the callable and the arguments to send for a call."""
@@ -69,6 +71,7 @@ class _WithMembers(Captured):
         self, plain: Captured, function: Callable[..., Any], instances: list[Any], capturer: "Capturer"
     ) -> None:
         super().__init__(plain.code, plain.rest)
+        self.variables = plain.variables
         self._plain, self._capturer = plain, capturer
         self._members, self._may_change = members.Members(instances), False
         self._caller: Any = functools.partial(members.call_with_members, function, instances)
@@ -146,6 +149,7 @@ class Capturer:
         captured = self._last_caller if is_caller else self._last[1]
         if captured.code is not pickled or not isinstance(captured.rest, Pickled) or captured.rest.data != rest.data:
             captured = Captured(pickled, rest)
+            captured.variables = None if code is None else code.captured_globals
         if is_caller:
             self._last_caller = captured
             return captured
@@ -164,6 +168,7 @@ class Capturer:
             if len(self._codes) >= CODES_MAX or any(map(_is_local, code.parts)):
                 self._codes.pop(other, None)
         code = self._codes[key] = _Code(parts, captured_globals, Captured(pickled, None))
+        code.alone.variables = captured_globals
         return code
 
 

@@ -32,6 +32,7 @@ from zmesh._parallel import memmaps
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.exits import Exits, wait_at_exit
 from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
@@ -44,6 +45,7 @@ from zmesh._runtime.host.interrupts import GuardedRLock
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value
+from zmesh._runtime.values.snapshots import postponed
 from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, TaskCancelledError, TaskError
 
 P = ParamSpec("P")
@@ -64,7 +66,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     Args:
         max_workers: Maximum number of worker processes. Default: the number of CPUs in the mesh, including those
             that join later. Workers reserve no CPUs unless `options` says so.
-        mp_context: Ignored, because nodes start the workers.
+        mp_context: If its start method is "spawn" or "forkserver", workers do not inherit the variables of modules.
         initializer: Called as `initializer(*initargs)` when a worker starts. If it raises, the pool is broken.
         initargs: The arguments for `initializer`.
         max_tasks_per_child: Number of calls after which a worker is replaced. Default: no limit.
@@ -117,7 +119,9 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
         self._capturer = Capturer(self._destination)
-        self._initial = Inheritance(self._destination, initial, (initializer, initargs))
+        is_forked = getattr(mp_context, "get_start_method", lambda: "fork")() == "fork"
+        self._initial = Inheritance(self._destination, initial, is_forked=is_forked)
+        self._exits = Exits(self._end_idle_workers)
         self._placement = Placement(options or {})
         # It starts threads when they are needed, and lets them finish their work before the program ends.
         self._threads = futures.ThreadPoolExecutor(self._limit, "zmesh-executor")
@@ -175,7 +179,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     def _capture(self, function: Callable[..., Any]) -> Captured:
         if (spec := self._placement.first_spec) is not None and (session := get_current()) is not None:
             session.tasks.check_sent_files(spec)
-        self._initial.prepare_for(function)
+        self._initial.record()
         return self._capturer.capture(function)
 
     def _add(self, call: Call) -> None:
@@ -224,7 +228,9 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             workers = sorted((*self._idle, *self._active), key=lambda worker: worker.rank, reverse=True)
             for worker in workers[: max(0, min(gained, len(workers) - int(sum(before.values()))))]:
                 worker.retire()
-            self._idle[:] = [worker for worker in self._idle if worker.batch_size]
+                if worker in self._idle:
+                    self._idle.remove(worker)
+                    self._end_worker(worker)
         with contextlib.suppress(RuntimeError):  # the program ends
             for _ in range(min(len(self._calls), self._max_workers - self._busy)):
                 self._add_thread()
@@ -293,12 +299,12 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Stop accepting calls, and stop the workers once the submitted calls have finished.
 
         Args:
-            wait: Block until then.
+            wait: Block until then. Workers first wait for their non-daemon threads, and run their exit handlers.
             cancel_futures: Cancel the calls that have not started.
         """
         with self._dispatch_lock:
             self._closed = True
-            self._idle.clear()
+            self._end_idle_workers()
             self._capturer.clear()
             self._last_map = None, ChunkSizer()
             if not self._busy:
@@ -316,8 +322,19 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             call.begin()  # notifies the threads that wait for it
         if wait:
             self._threads_finished.wait()
+            self._exits.wait()
         if wait or not self._busy:
             self._threads.shutdown(wait=wait)
+
+    def _end_idle_workers(self) -> None:
+        with self._dispatch_lock:
+            while self._idle:
+                self._end_worker(self._idle.pop())
+
+    def _end_worker(self, worker: WorkerProxy) -> None:
+        """The caller holds the lock. The actor exits when its handle is deleted."""
+        if not self._killed:
+            self._exits.begin(worker)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
         """Shut down and wait. After Ctrl-C, kill running calls instead of waiting for them."""
@@ -330,9 +347,9 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
         Running calls raise BrokenProcessPool, and all others are cancelled.
         """
+        self._killed = True
         self.shutdown(wait=False, cancel_futures=True)
         with self._dispatch_lock:
-            self._killed = True
             active = list(self._active)
         for worker in active:
             worker.kill()
@@ -379,7 +396,9 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             if not is_alive or not worker.batch_size:
                 with self._dispatch_lock:
                     self._active.remove(worker)
-                worker = None  # the actor exits when its handle is deleted
+                    if is_alive:
+                        self._end_worker(worker)
+                worker = None
 
     def _prepare_batch(self, worker: WorkerProxy) -> int:
         """Return how many calls from the front of the queue a worker may take. The caller holds the lock."""
@@ -465,6 +484,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     def _new_worker(self, cpus: dict[str, float]) -> WorkerProxy:
         self._watch()
+        wait_at_exit()
         self._follow_mesh()
         cpus = cpus or self._cpus
         others = [worker.node for worker in (*self._idle, *self._active) if worker.batch_size]
@@ -481,6 +501,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._active.remove(worker)
         if worker.started and worker.batch_size and not self._closed:
             self._idle.append(worker)
+        else:
+            self._end_worker(worker)
 
     def _release_worker(self, worker: WorkerProxy) -> None:
         """Finish this thread's work and mark its worker as idle. The caller holds the lock."""
@@ -534,13 +556,16 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         calls[:] = [call for call in calls if call.begin()]
         has_lock = self._sending.acquire(timeout=STALL_S)  # pickling runs user code, which may wait for us
         try:
-            refs = worker.send_all(calls) if len(calls) > 1 else []
+            has_missed = None in postponed.values()  # then each call is checked
+            refs = worker.send_all(calls) if len(calls) > 1 and not has_missed else []
             if refs:
                 sent.update(zip(map(id, refs), calls, strict=True))
                 calls.clear()
             while calls:
                 call = calls.pop(0)
                 try:
+                    if has_missed and call.function.variables is not None:
+                        call.function.variables.check_missed()
                     ref = worker.send(call)
                 except BaseException as error:  # a value cannot be pickled, and user code may raise anything
                     call.future.set_exception(error)

@@ -3,7 +3,7 @@
 That applies to joblib's arguments, and to what a forked worker would inherit. Read-only and copy-on-write maps are sent
 as values, like any array, and so work on every host. An inherited map, or a plain view inside another argument, such as
 a column of a DataFrame, is usually only read. It is therefore mapped where the file is shared, and copied elsewhere.
-`written_copies` reports a write to such a copy.
+Such a copy is read-only, because writes to it would be lost.
 """
 
 import contextlib
@@ -13,16 +13,12 @@ import os
 import socket
 import sys
 import threading
-import weakref
-import zlib
 from collections.abc import Iterator
-from time import monotonic
 from typing import Any
 
 from zmesh import _system
 from zmesh._api import internal
 from zmesh._base import pickling, stamps
-from zmesh._base.dataclass import dataclass
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
 
@@ -30,8 +26,6 @@ _ADVICE = (
     "Writes to a copy would be lost. Return the results from the calls instead; if they only read the array, open it "
     "with mode='r' or pass numpy.array(memmap)"
 )
-
-CHECK_SHARE_MAX = 0.05  # of a worker's time, for a copy that outlives its batch
 
 
 class _Thread(threading.local):
@@ -42,18 +36,7 @@ class _Thread(threading.local):
 _thread = _Thread()
 
 
-@dataclass(slots=True)
-class _Copy:
-    """A worker's copy of a view whose file it does not share."""
-
-    path: str
-    checksum: int
-    array: "weakref.ref[Any]"
-    held: Any  # the array, until its first check
-    due_s: float = 0.0
-
-
-_copies: list[_Copy] = []
+_copied_paths: set[str] = set()  # in a worker: the files of which it has got read-only copies
 
 
 class ByReference:
@@ -143,35 +126,22 @@ def _reduce_view(array: Any) -> Any:
 
 
 def map_or_copy(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
-    """Return an array that maps the file if this host shares it, and otherwise a copy that `written_copies` checks."""
+    """Return an array that maps the file if this host shares it, and otherwise a read-only copy."""
     if mapping and _file_identity(path) == mapping[1]:
         return _map_again(*mapping)
-    array = values.copy("A")  # it owns its memory, so its views keep it alive
-    _copies.append(_Copy(path, _checksum(array), weakref.ref(array), array))
-    return array
+    values.flags.writeable = False
+    _copied_paths.add(path)
+    return values
 
 
-def written_copies() -> list[str]:
-    """Return a warning for each copy that the calls of this worker have changed since the last time."""
-    warnings = []
-    for copy in list(_copies):
-        array, copy.held, began_s = copy.array(), None, monotonic()
-        if array is None:
-            _copies.remove(copy)
-        elif began_s >= copy.due_s:
-            if _checksum(array) != copy.checksum:
-                _copies.remove(copy)
-                warnings.append(
-                    f"a call wrote to a view of the numpy.memmap of {copy.path} on a host that cannot share that file, "
-                    "so the file lacks the write. Add its directory to ZMESH_SHARE, or return the results from the "
-                    "calls. If the array is only scratch space, pass a copy of it or open it with mode='c'"
-                )
-            copy.due_s = began_s + (monotonic() - began_s) / CHECK_SHARE_MAX
-    return warnings
-
-
-def _checksum(array: Any) -> int:
-    return zlib.crc32(array.ravel("A").view("u1"))
+def check_write(error: ValueError) -> None:
+    """Raise a SerializationError if a call may have failed because it wrote to a read-only copy."""
+    if _copied_paths and "read-only" in str(error):
+        raise SerializationError(
+            f"{error}. The host {socket.gethostname()} cannot share the numpy.memmap of "
+            f"{', '.join(sorted(_copied_paths))}, so it has a read-only copy. Add the directory to ZMESH_SHARE, or "
+            "return the results from the calls. If the array is only scratch space, open it with mode='c'"
+        ) from error
 
 
 @functools.cache

@@ -113,7 +113,6 @@ def _prepare(
         chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
     if not iterables:
         raise TypeError("map() requires at least one iterable, for example zmesh.map(function, items)")
-    internal.check_module_variables(function)
     runner, plain, retry = remote(_run_chunk), function, _Retry((), 0)
     if isinstance(function, RemoteFunction):
         options, plain, memo = function._options, function.function, function.memo()
@@ -366,6 +365,7 @@ def _results(
         session.backlogs.watch(chunks.backlogs)
     calls = _Calls(runner, function_ref, chunks, retry)
     failure: BaseException | None = None
+    ref = None
     try:
         while True:
             if session.backlogs.node_cpus() is not cpus and not session.closed:
@@ -392,6 +392,10 @@ def _results(
         failure = calls.failure or chunks.failure
         if failure is not None:
             raise failure
+    except KeyboardInterrupt:  # it ends the map, so nothing can read these results
+        for unread in filter(None, (ref, *calls.in_flight)):
+            api.cancel(unread)
+        raise
     except BaseException as error:
         if isinstance(error, USER_FACING_ERRORS) or error is failure:
             shorten(error)

@@ -8,9 +8,8 @@ from multiprocessing import process
 from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
-from zmesh._base.log import warn
 from zmesh._parallel.callables import Pickled, Rest, Restorer
-from zmesh._parallel.memmaps import written_copies
+from zmesh._parallel.memmaps import check_write
 from zmesh._runtime.program import warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import main_module, pool_globals
@@ -25,22 +24,29 @@ class Inherited(NamedTuple):
     """What inheritance.py sends to a new worker."""
 
     state: bytes  # a pickle
-    large: tuple[Any, ...]  # the refs of large variables
+    stored: tuple[Any, ...]  # the refs of modules and large variables, or why one could not be stored
     refs: tuple[Any, ...]  # the refs in any variable
     number: int
     authkey: bytes
+    is_forked: bool
 
-    def fetch(self, data: bytes | int) -> bytes:
-        """Return the pickle of a variable."""
-        stored = data if isinstance(data, bytes) else value_of(self.large[data])
-        if isinstance(stored, str):
-            raise StoreFullError(stored)
-        return stored
+    def fetch(self, wanted: list[bytes | int]) -> list[bytes]:
+        """Return these pickles, given either themselves or their indexes in `stored`."""
+        items = [self.stored[item] if isinstance(item, int) else item for item in wanted]
+        for item in items:
+            if isinstance(item, str):
+                raise StoreFullError(item)
+        values = iter(api.get([item for item in items if isinstance(item, ObjectRef)]))
+        return [next(values) if isinstance(item, ObjectRef) else item for item in items]
 
     def install(self) -> Callable[[], contextlib.AbstractContextManager[None]]:
         """Apply the state to this process. Return the context in which to unpickle the program's code."""
         process.current_process().name = f"PoolWorker-{self.number}"
         process.current_process()._identity = (self.number,)  # scripts choose a GPU or a seed by it
+        if not self.is_forked:
+            from zmesh._runtime.worker import exit_handlers
+
+            exit_handlers.runs_native_handlers = True
         if not self.state:
             return contextlib.nullcontext
         filters, modules, home = pickle.loads(self.state)
@@ -78,12 +84,12 @@ class Worker:
         if number != self._number:
             raise ConfigError("the worker could not unpickle the function; see the error raised by an earlier call")
         try:
-            result = self._restorer.restore(args)(*args, **kwargs)
+            return self._restorer.restore(args)(*args, **kwargs)
         except SystemExit as error:
             raise WorkerExit(error.code) from error
-        for text in written_copies():
-            warn("pool.lost_write", text)
-        return result
+        except ValueError as error:
+            check_write(error)
+            raise
 
     def call_with(
         self,
@@ -100,6 +106,13 @@ class Worker:
             self._number = number
         values = {name: value_of(one) for name, one in kwargs.items()}
         return self.call(number, *[value_of(one) for one in args], **values)
+
+    def finish(self) -> None:
+        """Wait for non-daemon threads, run exit handlers and close files, as a pool's process does at its end."""
+        if main_module.is_worker():
+            from zmesh._runtime.worker import exit_handlers
+
+            exit_handlers.finish_pool_worker()
 
 
 def value_of(argument: Any) -> Any:

@@ -150,6 +150,13 @@ class WorkerProxy:
         if self._actor is not None:
             kill(self._actor)
 
+    def finish(self) -> "ObjectRef[Any] | None":
+        """Have the worker do what a process does at exit. Return the ref of that call, or None if it is not running."""
+        if self._killed or not self.is_up:
+            return None
+        ref: ObjectRef[Any] = self._actor.finish.remote()
+        return ref
+
     def retire(self) -> None:
         """Have the worker replaced after its current batch. Thread-safe."""
         self._calls_left = self.batch_size = 0

@@ -44,3 +44,8 @@ def shares_directories(config: Mapping[str, object], job: bytes) -> bool:
 def amounts_of(shape: dict[str, int]) -> dict[str, float]:
     """Convert a resource request from fixed-point amounts, and omit its constraints."""
     return {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name)}
+
+
+def for_other_nodes(config: Mapping[str, object]) -> dict[str, object]:
+    """Return a job's configuration without the variables that only the driver's node gets, such as credentials."""
+    return {key: value for key, value in config.items() if key != "inherited"}

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from zmesh._api import cluster, internal
+from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._base.extras import missing_package
 from zmesh._base.log import warn
@@ -94,8 +94,6 @@ class Algorithm:
             raise ConfigError('the config has no environment. Set one, as in PPOConfig().environment("CartPole-v1")')
         self.config = config.copy()
         self._options = options = self.config.to_dict()
-        if options["num_env_runners"]:
-            internal.check_module_variables(options)
         if "train_batch_size" not in options:
             options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
         check_unused(options, config.known)

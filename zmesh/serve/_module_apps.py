@@ -71,7 +71,6 @@ class PackedDeployment(NamedTuple):
 
 def pack(plan: DeploymentPlan) -> PackedDeployment:
     """Serialize a deployment's target and arguments."""
-    internal.check_module_variables((plan.target, plan.args, plan.kwargs))
     name = plan.options.name
     names: tuple[tuple[str, str], ...] = ()
     shared: Variables = {}

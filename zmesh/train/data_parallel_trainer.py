@@ -228,7 +228,6 @@ class DataParallelTrainer:
 
 def _loaded_on_call(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Callable[[], Any]:
     """Return a function that unpickles the training function and its arguments, and calls it."""
-    internal.check_module_variables(function)
     packed = internal.serialize((function, arguments), "the training function")  # its refs must be sent too
     return partial(_load_and_call, packed)
 

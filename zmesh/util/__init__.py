@@ -8,6 +8,7 @@ from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._base.lazy import lazy_exports
 from zmesh._base.validation import INT32_MAX, as_integer
+from zmesh._options.limits import lasting_namespace
 from zmesh.exceptions import ConfigError
 from zmesh.remote_function import RemoteFunction
 
@@ -100,7 +101,8 @@ def list_named_actors(all_namespaces: bool = False) -> list[Any]:
     names = session.actors.names()
     if all_namespaces:
         return [{"namespace": namespace, "name": name} for namespace, name in names]
-    return [name for namespace, name in names if namespace == session.actors.namespace]
+    visible = session.actors.namespace, lasting_namespace(session.actors.namespace)
+    return sorted(name for namespace, name in names if namespace in visible)
 
 
 def as_completed(

@@ -153,7 +153,6 @@ def _submit(
     graph = {key: _with_key(node, key) for key, node in graph.items()}
     if any(_stores_into_memory(node, graph) for node in graph.values()):
         raise ConfigError(_STORE_ERROR)
-    internal.check_module_variables(graph)
     hashes_keys = _hashes_keys_on_several_hosts(graph)
     replace_partds(graph, lease)
     # A shuffle needs additional workers, for its actor and for the tasks that wait for it. Preloading lets those

@@ -1,6 +1,6 @@
 """A joblib backend, also used by scikit-learn, that runs batches of calls in the mesh's workers."""
 
-import os
+import multiprocessing
 import sys
 import threading
 import weakref
@@ -14,10 +14,9 @@ from joblib.parallel import ParallelBackendBase
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh._base.log import warn
 from zmesh._parallel.callables import edited_modules
 from zmesh._parallel.executor import Executor
-from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of, written_copies
+from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of
 from zmesh._parallel.worker import value_of
 from zmesh._parallel.worker_proxy import STALL_S
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -103,31 +102,28 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # The program has another ID after `zmesh.shutdown()`. Workers load a batch's arguments before its function,
         # which would be too late to reload edited modules.
         job, edited = get_runtime_context().get_job_id(), tuple(edited_modules().items())
-        self._kind = job, workers, threads, edited, _directory(), *map(id, self._given)
+        context = repr(api.auto_init().environments.task_context())  # workers keep their directory and variables
+        self._kind = job, workers, threads, edited, context, *map(id, self._given)
         with _lock:
             self._workers, _ = _idle_executors.pop(self._kind, (None, ()))
         if self._workers is None:
             variables = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
             options = {"runtime_env": {"env_vars": variables}} if threads else None
             initargs = tuple(ByReference(arg) if writable_map_of(arg) is None else FileView(arg) for arg in initargs)
-            self._workers = Executor(workers, initializer=initializer, initargs=initargs, options=options)
-            self._workers._initial.is_wanted = False  # loky's workers are not forked either
+            spawn = multiprocessing.get_context("spawn")  # loky's workers are not forked either
+            self._workers = Executor(workers, spawn, initializer, initargs, options=options)
             self._workers._replaces_leaking = True  # as loky does
         return count
 
     def start_call(self) -> None:
         """Forget the arrays shared by the previous call, which may have been modified since."""
         self._shared: dict[int, tuple[weakref.ref[Any], ObjectRef[Any]]] = {}  # {id of an array: (it, its object)}
-        self._is_checked = False
 
     stop_call = start_call
 
     def submit(self, func: Any, callback: Callable[[Any], Any] | None = None) -> "Future[Any]":
         """Send a batch of calls to a worker."""
         assert self._workers is not None, "configured"
-        if not self._is_checked:
-            self._is_checked = True
-            internal.check_module_variables((func.items, self._given))
         func.items = [
             (function, tuple(map(self._share, args)), {name: self._share(arg) for name, arg in kwargs.items()})
             for function, args, kwargs in func.items
@@ -152,9 +148,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def retrieve_result_callback(self, out: "Future[Any]") -> Any:
         """Return the results of a finished batch."""
-        results, seconds, warnings = out.result()
-        for warning in warnings:
-            warn("joblib.lost_write", warning)
+        results, seconds = out.result()
         if (workers := self._workers) is not None:  # a batch must also outweigh a distant client's round trip
             seconds *= min(1.0, 4 * STALL_S / workers._stall_s)
         super().batch_completed(len(results), seconds)
@@ -185,14 +179,6 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, **options)
 
 
-def _directory() -> str:
-    """Return the current directory. Workers keep the one in which they started."""
-    try:
-        return os.getcwd()
-    except OSError:  # it has been deleted
-        return ""
-
-
 def _expire_later() -> None:
     """Stop the idle workers unless they are used again within IDLE_S. The caller holds the lock."""
     global _expiry
@@ -209,12 +195,12 @@ def _size(value: Any) -> int:
     return max(sys.getsizeof(value), *(getattr(buffer, "nbytes", 0) for buffer in (value, data)))
 
 
-def _run(batch: Any) -> tuple[Any, float, list[str]]:
-    """Run a batch in a worker. Return the results, the seconds that it took, and warnings."""
+def _run(batch: Any) -> tuple[Any, float]:
+    """Run a batch in a worker. Return the results, and the seconds that it took."""
     started_s = monotonic()
     register()  # its calls may name the backend, too
     batch.items = [
         (function, tuple(map(value_of, args)), {name: value_of(arg) for name, arg in kwargs.items()})
         for function, args, kwargs in batch.items
     ]
-    return batch(), monotonic() - started_s, written_copies()
+    return batch(), monotonic() - started_s

@@ -211,6 +211,7 @@ class Pool(SentAsStub, standard.Pool):
         initializer: Called as `initializer(*initargs)` when a worker starts.
         initargs: The arguments for `initializer`.
         maxtasksperchild: Number of calls after which a worker is replaced. Default: no limit.
+        context: As `mp_context` of `zmesh.Executor`.
         options: Actor options for the workers, as for `zmesh.Executor`.
 
     Example:
@@ -226,6 +227,7 @@ class Pool(SentAsStub, standard.Pool):
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
         maxtasksperchild: int | None = None,
+        context: object = None,
         *,
         options: Mapping[str, Any] | None = None,
     ) -> None:
@@ -233,12 +235,14 @@ class Pool(SentAsStub, standard.Pool):
             raise ValueError("Number of processes must be at least 1")
         self._executor = Executor(
             processes,
+            mp_context=context,
             initializer=initializer,
             initargs=tuple(initargs),
             max_tasks_per_child=maxtasksperchild,
             options=options,
         )
         self._executor._initial.record()
+        self._executor._exits.delays_exit = False  # the standard library terminates a Pool at exit
         self._feeders: list[_Feeder] = []
         self._state = standard.RUN
 

@@ -136,7 +136,7 @@ class Queue(Generic[T]):
         Raises:
             Full: No slot became free in time.
         """
-        if not api.get(self.actor.put.remote(item, _seconds(block, timeout))):
+        if not _get_or_cancel(self.actor.put.remote(item, _seconds(block, timeout))):
             raise Full(f"the queue is full (maxsize={self.maxsize})")
 
     async def put_async(self, item: T, block: bool = True, timeout: float | None = None) -> None:
@@ -154,7 +154,7 @@ class Queue(Generic[T]):
         Raises:
             Empty: No item arrived in time.
         """
-        reply: tuple[bool, T] = api.get(self.actor.get.remote(_seconds(block, timeout)))
+        reply: tuple[bool, T] = _get_or_cancel(self.actor.get.remote(_seconds(block, timeout)))
         if not reply[0]:
             raise Empty("the queue is empty")
         return reply[1]
@@ -204,3 +204,12 @@ class Queue(Generic[T]):
         if not force:
             api.wait([self.actor.__zmesh_terminate__.remote()], timeout=grace_period_s)
         kill(self.actor)
+
+
+def _get_or_cancel(call: Any) -> Any:
+    """Wait for a call. If Ctrl-C ends the wait, the call must not take or add an item later."""
+    try:
+        return api.get(call)
+    except KeyboardInterrupt:
+        api.cancel(call)
+        raise

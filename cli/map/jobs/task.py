@@ -136,8 +136,8 @@ class JobEnvironment:
     directory: str
     environment: Mapping[bytes, bytes]
     inherited: InheritedState
-    carried: frozenset[bytes] = frozenset()  # the environment variables that are also set on other nodes
-    defaults: frozenset[bytes] = frozenset()  # those that are set there only if the node has no value of its own
+    carried: frozenset[bytes] = frozenset()  # the environment variables that --env sets on other nodes
+    withheld: frozenset[bytes] = frozenset()  # credentials, which jobs on the origin take from their worker
     finds_own_python: bool = False  # whether the origin's PATH has the directory of its Python, so others' should too
     shell: str = "/bin/sh"
     nice: int | None = None
@@ -167,9 +167,12 @@ class JobEnvironment:
         """The `Shell` that starts jobs on this host. It applies the jobs' environment variables and resource limits."""
         from .shell import Shell  # imported lazily, because only workers need it
 
-        environment = self.environment if self.on_origin else self._variables_elsewhere()
+        environment = self._variables_on_origin() if self.on_origin else self._variables_elsewhere()
         launcher = self.inherited.launcher(self.nice, on_origin=self.on_origin)
         return Shell(self.shell if os.path.exists(self.shell) else "/bin/sh", environment, launcher)
+
+    def _variables_on_origin(self) -> dict[bytes, bytes]:
+        return {name: os.environb[name] for name in self.withheld & os.environb.keys()} | dict(self.environment)
 
     def _variables_elsewhere(self) -> dict[bytes, bytes]:
         from zmesh._api.internal import node_variables
@@ -180,13 +183,10 @@ class JobEnvironment:
         path, programs = own.get(b"PATH", os.fsencode(os.defpath)), os.fsencode(os.path.dirname(sys.executable))
         if self.finds_own_python and programs not in path.split(b":"):  # a node that ssh has started has a bare PATH
             own[b"PATH"] = programs + b":" + path
-        defaults, carried = (
-            {name: self.environment[name] for name in names if name in self.environment}
-            for names in (self.defaults, self.carried)
-        )
+        carried = {name: self.environment[name] for name in self.carried if name in self.environment}
         node_id = zmesh.get_runtime_context().get_node_id()
         name = next(node["NodeName"] for node in zmesh.nodes() if node["NodeID"] == node_id)
-        return defaults | own | carried | {b"ZMESH_NODE": os.fsencode(name)}
+        return own | carried | {b"ZMESH_NODE": os.fsencode(name)}
 
     @functools.cached_property
     def _ended(self) -> int:

@@ -235,12 +235,13 @@ def test_consuming_a_stream_item_sends_nothing_while_the_actor_is_down(driver: D
     assert driver.take_sent(m.Consumed) == []
 
 
-def test_ctrl_c_cancels_calls_but_keeps_actors_alive(driver: Driver) -> None:
+def test_cancelling_calls_keeps_actors_alive(driver: Driver) -> None:
     handle = driver.actor()
     queued = driver.create()
     call, waiting = driver.call(handle), driver.call(queued)
     driver.core.effects.clear()
-    driver.core.unresolved.cancel_all(0.0)
+    driver.core.unresolved.cancel(call, 0.0)
+    driver.core.unresolved.cancel(waiting, 0.0)
     assert [c.seq for c in driver.take_sent(m.Cancel)] == [call.seq]
     assert waiting.value[0] == "TaskCancelledError"
     assert handle.actor.failure is queued.actor.failure is None

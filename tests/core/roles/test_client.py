@@ -141,11 +141,11 @@ def test_cancelled_task_ends_as_cancelled_unless_its_worker_returns_a_result(dri
     assert driver.take_sent(W) == []
 
 
-def test_cancel_all_cancels_queued_and_dependent_tasks(driver: Driver) -> None:
+def test_the_end_of_a_job_cancels_queued_and_dependent_tasks(driver: Driver) -> None:
     first = driver.submit()
     second = driver.submit(inputs=Inputs([first]))
     many = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2))
-    driver.core.unresolved.cancel_all(driver.now)
+    driver.core.unresolved.drop_tasks(driver.now)
     for entry in (first, second, *(many.outputs or ())):
         assert entry.status == m.ERROR
         assert entry.value[0] == "TaskCancelledError"

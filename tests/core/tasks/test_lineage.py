@@ -647,7 +647,7 @@ def test_lineage_over_its_size_limit_evicts_large_entries_and_the_error_reports_
     assert owner.core.tasks.open == 3
     for task in (small, large, child, more, huge):
         owner.core.references.drop(task)
-    owner.core.unresolved.cancel_all(0.0)
+    owner.core.unresolved.drop_tasks(0.0)
     assert not owner.core.lineage
 
 

@@ -164,12 +164,9 @@ def test_serve_keeps_a_copy(lab):
     finish(lab.program(use))
 
 
-@pytest.mark.expects_warnings("pool.lost_write")
 def test_a_pool_writes_to_an_inherited_memmap_only_in_a_shared_directory(lab):
     program = """
-        import io, logging, numpy
-        logging.getLogger("zmesh").addHandler(logging.StreamHandler(warnings := io.StringIO()))
-        logging.getLogger("zmesh").propagate = False
+        import numpy, pytest
         from zmesh.util.multiprocessing import Pool
         inside, outside = (numpy.memmap(path, int, "w+", shape=8) for path in ("inside", "/tmp/outside"))
         outside[:] = range(8)
@@ -180,8 +177,7 @@ def test_a_pool_writes_to_an_inherited_memmap_only_in_a_shared_directory(lab):
         with Pool(4) as pool:
             pool.map(copy, range(8))
             assert inside.tolist() == [*range(8)]
-        with Pool(4) as pool:
+        with Pool(4) as pool, pytest.raises(Exception, match="Add the directory to ZMESH_SHARE"):
             pool.map(clear, range(8))
-        assert "Add its directory to ZMESH_SHARE" in warnings.getvalue()
     """
     finish(lab.program(program))

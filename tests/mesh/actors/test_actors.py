@@ -720,7 +720,9 @@ def test_a_name_resolves_to_its_actor_and_is_released_when_it_dies(mesh: None) -
     other = Counter.options(name="counter", namespace="elsewhere").remote(100)
     assert zmesh.get(zmesh.get_actor("counter", namespace="elsewhere").add.remote()) == 101
     assert zmesh.util.list_named_actors() == ["counter"]
-    everywhere = [{"namespace": "default", "name": "counter"}, {"namespace": "elsewhere", "name": "counter"}]
+    everywhere = [
+        {"namespace": name, "name": "counter"} for name in ("elsewhere", zmesh.get_runtime_context().namespace)
+    ]
     assert zmesh.util.list_named_actors(all_namespaces=True) == everywhere
     zmesh.kill(counter)
     again = Counter.options(name="counter", get_if_exists=True).remote(50)

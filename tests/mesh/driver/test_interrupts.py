@@ -67,7 +67,6 @@ def test_ctrl_c_is_not_missed_if_it_arrives_just_before_get_blocks(
 ) -> None:
     """A signal that arrives between the last signal check and the sleep must still wake the thread."""
     never = same.options(num_cpus=1).remote(Echo.remote().sleep.remote(600))
-    monkeypatch.setattr(type(never._session), "cancel_all", lambda session: None)
     rng = random.Random(2)
     unseen = 0
     for _ in range(4 * INTERRUPTS):

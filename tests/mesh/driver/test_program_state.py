@@ -3,7 +3,6 @@
 import os
 import pathlib
 import pickle
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -115,9 +114,7 @@ def test_task_log_records_use_the_drivers_format_and_level(tmp_path: pathlib.Pat
         [sys.executable, str(script), "--steps", "3"], capture_output=True, text=True, timeout=60, check=False
     )
     assert done.returncode == 0, done.stderr
-    lines = [line for line in re.sub(r"pid=\d+", "pid=N", done.stderr).splitlines() if line.startswith("(")]
-    begun = "(arguments pid=N) INFO, work: begun"
-    assert lines == [begun, begun, "(arguments pid=N) DEBUG, root: not shown"]
+    assert done.stderr.splitlines() == ["INFO, work: begun", "INFO, work: begun", "DEBUG, root: not shown"]
 
 
 LOGGING = """
@@ -147,7 +144,7 @@ for step in range(3):
 
 
 def test_task_log_records_reach_the_drivers_log_file(tmp_path: pathlib.Path) -> None:
-    """Records stay in order although each process opens the file, and the level of every logger applies."""
+    """Records stay in order with the program's own, and the level of every logger applies."""
     (tmp_path / "script.py").write_text(LOGGING)
     done = subprocess.run(
         [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
@@ -155,8 +152,47 @@ def test_task_log_records_reach_the_drivers_log_file(tmp_path: pathlib.Path) -> 
     assert (done.returncode, done.stderr) == (0, "")
     expected = [text for step in range(3) for text in (f"DEBUG:work:step {step}", f"WARNING:root:after {step}")]
     assert (tmp_path / "run.log").read_text().splitlines() == expected
-    shown = [line.partition(") ")[2] for line in done.stdout.splitlines() if line.startswith("(")]
-    assert shown == [f"- work step {step}" for step in range(3)]  # fields added by a filter are missing
+    assert done.stdout.splitlines()[::2] == [f"ann work step {step}" for step in range(3)]
+
+
+RECORDS = """
+import logging, threading, zmesh, noisy
+
+class Secret:
+    def __str__(self): return "hunter2"
+
+class Keep(logging.Handler):
+    def emit(self, record):
+        record.args = tuple("***" if isinstance(value, Secret) else value for value in record.args)
+        kept.append((record, self.format(record)))
+
+@zmesh.remote
+def work():
+    log = logging.getLogger("study")
+    log.warning("%s %r %s", Secret(), threading.Lock(), "x" * 3_000_000)
+    try: {}["key"]
+    except KeyError: log.exception("failed")
+    noisy.log.warning("once")
+
+kept = []
+zmesh.init("local", num_cpus=1, log_to_driver=False)
+zmesh.get(work.remote())
+logging.getLogger("study").addHandler(Keep())
+zmesh.get(work.remote())
+(_, long), (failure, text) = kept
+assert long.startswith("*** <unlocked _thread.lock") and long.endswith(" " + "x" * 3_000_000)
+assert failure.exc_info[0] is KeyError and "in work" in text and failure.process != __import__("os").getpid()
+"""
+
+
+def test_a_later_handler_gets_whole_records_and_that_of_a_module_gets_each_once(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "script.py").write_text(RECORDS)
+    noisy = "import logging\nlog = logging.getLogger('noisy')\nlog.addHandler(logging.StreamHandler())"
+    (tmp_path / "noisy.py").write_text(noisy)
+    done = subprocess.run(
+        [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (done.returncode, done.stderr) == (0, "once\nonce\n")
 
 
 @pytest.mark.slow

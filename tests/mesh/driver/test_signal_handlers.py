@@ -134,8 +134,9 @@ class Slow:
         return Slow, ()
 
 
-@pytest.mark.parametrize("value", [Slow(), [lambda: 1, Slow()]])
-def test_exception_of_a_handler_is_not_taken_for_a_pickling_error(session, value):
+@pytest.mark.parametrize("make", [Slow, lambda: [lambda: 1, Slow()]])
+def test_exception_of_a_handler_is_not_taken_for_a_pickling_error(session, make):
+    value = make()
     with pytest.raises(TimeoutError, match="too slow"):
         zmesh.put(value)
 

@@ -1,5 +1,6 @@
 """joblib and scikit-learn with the workers of the mesh: the same results as with loky, and aborts that stop work."""
 
+import contextlib
 import multiprocessing
 import os
 import pathlib
@@ -176,8 +177,7 @@ def test_writes_reach_a_memmap_inside_an_argument_or_a_closure(tmp_path):
 @pytest.mark.usefixtures("here")
 @pytest.mark.parametrize("place", ["one node", "shared", "other host", "deleted"])
 @pytest.mark.parametrize("view", [np.asarray, lambda array: np.asarray(array)[::-1], lambda array: np.asarray(array).T])
-@pytest.mark.expects_warnings("joblib.lost_write")
-def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_warn(
+def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_raise(
     tmp_path, place, view, monkeypatch, caplog
 ):
     output = np.memmap(tmp_path / "file", "i8", "w+", shape=(3, 2))
@@ -196,10 +196,15 @@ def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_warn(
 
     assert joblib.Parallel()(call(lambda given: given["view"].sum(), nested) for _ in range(2)) == [6, 6]
     assert not caplog.text
-    for _ in range(2):
-        assert joblib.Parallel()([call(write, nested)]) == [7]
     is_shared = place in ("one node", "shared")
-    assert (nested["view"][0, 0], caplog.text.count("lacks the write")) == ((7, 0) if is_shared else (1, 1))
+    for _ in range(2):
+        with (
+            contextlib.nullcontext()
+            if is_shared
+            else pytest.raises(zmesh.exceptions.SerializationError, match="read-only copy")
+        ):
+            assert joblib.Parallel()([call(write, nested)]) == [7]
+    assert nested["view"][0, 0] == (7 if is_shared else 1)
 
 
 @pytest.mark.usefixtures("here")

@@ -135,7 +135,7 @@ def run_alone(interface, situation, nodes, folder):
 
 @cells("Ctrl-C")
 @pytest.mark.expects_warnings("train.interrupted", "tune.interrupted")
-@pytest.mark.expects_warnings("session.dropped_work")  # Ctrl-C cancels tasks only while the program waits
+@pytest.mark.expects_warnings("session.dropped_work")  # Ctrl-C leaves tasks running
 def test_interface_works_after_ctrl_c(interface, nodes, tmp_path):
     run_alone(interface, "Ctrl-C", nodes, tmp_path)
 

@@ -88,8 +88,7 @@ def test_changing_visible_devices_affects_neither_gpu_ids_nor_later_tasks(names,
     assert later == [first] * 3
 
 
-@pytest.mark.expects_warnings("runtime_env.gpu_variables")
-def test_a_runtime_env_does_not_override_the_gpu_assignment(names, caplog):
+def test_a_runtime_env_does_not_override_the_gpu_assignment(names):
     everything = {"env_vars": dict.fromkeys(["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"], ",".join(names))}
 
     @zmesh.remote(num_gpus=1, runtime_env=everything)
@@ -102,7 +101,6 @@ def test_a_runtime_env_does_not_override_the_gpu_assignment(names, caplog):
     for model in models:
         zmesh.kill(model)
     assert zmesh.get(zmesh.remote(runtime_env=everything)(look).remote())[:2] == (names, [])
-    assert [caplog.text.count(text) for text in ("is ignored", "unreserved")] == [1, 1]
 
 
 def ranks(trainer, loaded=None):

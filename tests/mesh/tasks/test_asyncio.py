@@ -9,7 +9,8 @@ import pytest
 
 import zmesh
 from tests.until import until
-from zmesh.exceptions import GetTimeoutError, TaskCancelledError
+from zmesh.exceptions import GetTimeoutError
+from zmesh.util.queue import Queue
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -66,14 +67,15 @@ def test_many_awaits_share_one_thread(tmp_path: pathlib.Path) -> None:
     assert asyncio.run(main()) == [1] * 501
 
 
-def test_cancelling_an_await_cancels_the_task(tmp_path: pathlib.Path) -> None:
+def test_cancelling_an_await_leaves_the_task_running(tmp_path: pathlib.Path) -> None:
     async def main() -> None:
         ref = after.remote(tmp_path / "a", 1)
         while not (tmp_path / "a.began").exists():
             await asyncio.sleep(0.01)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(ref, 0.01)
-        await asyncio.to_thread(until, (tmp_path / "a.ended").exists)
+        (tmp_path / "a").touch()
+        assert await ref == 1
 
     asyncio.run(main())
 
@@ -113,14 +115,6 @@ async def give_up_beside(other, path):
     return await waiting
 
 
-async def give_up_twice(path):
-    ref = after.remote(path, 1)
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(asyncio.gather(*(asyncio.ensure_future(ref) for _ in range(2))), 0.05)
-    with pytest.raises(TaskCancelledError):
-        await ref
-
-
 @pytest.fixture(params=["program", "actor"])
 def run(request):
     if request.param == "actor":
@@ -133,5 +127,15 @@ def test_cancelling_an_await_spares_a_task_with_other_waiters(run, other, tmp_pa
     assert run(give_up_beside, other, tmp_path / "go") == 1
 
 
-def test_cancelling_the_last_await_cancels_the_task(run, tmp_path):
-    run(give_up_twice, tmp_path / "never")
+def test_a_cancelled_wait_for_a_queue_takes_no_item():
+    async def main():
+        queue = Queue()
+        await queue.put_async(0)
+        await queue.get_async()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(queue.get_async(), 0.05)
+        await asyncio.sleep(0.2)
+        await queue.put_async(1)
+        return await queue.get_async(timeout=30)
+
+    assert asyncio.run(main()) == 1

@@ -73,9 +73,8 @@ def test_a_retry_that_yields_fewer_items_raises(mesh: None, log: pathlib.Path) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backpressure", [-1, 2])
-def test_a_generator_that_is_dropped_half_read_is_closed(mesh: None, log: pathlib.Path, backpressure: int) -> None:
-    stream = count.options(generator_backpressure=backpressure).remote(str(log), 10**9, 0.001)
+def test_a_generator_with_backpressure_that_is_dropped_half_read_is_closed(mesh: None, log: pathlib.Path) -> None:
+    stream = count.options(generator_backpressure=2).remote(str(log), 10**9, 0.001)
     assert [zmesh.get(next(stream)) for _ in range(3)] == [0, 1, 2]
     del stream
     gc.collect()
@@ -83,8 +82,7 @@ def test_a_generator_that_is_dropped_half_read_is_closed(mesh: None, log: pathli
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["drop", "cancel"])
-@pytest.mark.parametrize("backpressure", [-1, 2])
+@pytest.mark.parametrize(("how", "backpressure"), [("drop", 2), ("cancel", 2), ("cancel", -1)])
 def test_an_actor_stays_usable_after_its_stream_is_abandoned(
     mesh: None, log: pathlib.Path, how: str, backpressure: int
 ) -> None:
@@ -99,6 +97,18 @@ def test_an_actor_stays_usable_after_its_stream_is_abandoned(
     gc.collect()
     assert zmesh.get(counter.answer.remote(), timeout=60) == 42
     assert "closed" in log.read_text()
+
+
+def test_a_dropped_generator_without_backpressure_runs_to_its_end(mesh: None, log: pathlib.Path) -> None:
+    @zmesh.remote
+    def write():
+        for number in range(20):
+            time.sleep(0.01)
+            yield number
+        log.write_text("ended")
+
+    next(write.remote())
+    until(lambda: log.read_text() == "ended")
 
 
 def test_generator_paused_by_backpressure_can_be_cancelled(mesh: None, log: pathlib.Path) -> None:

@@ -734,7 +734,8 @@ zmesh.get([zmesh.remote(nap).remote() for _ in range(4)])
     assert process.returncode == -signal.SIGINT, "so that a shell loop stops too"
 
 
-def test_ctrl_c_in_any_wait_cancels_submitted_tasks(tmp_path: pathlib.Path) -> None:
+@pytest.mark.expects_warnings("session.dropped_work")
+def test_ctrl_c_in_any_wait_leaves_submitted_tasks_running(tmp_path: pathlib.Path) -> None:
     code = """
 import threading
 from zmesh._runtime.reactor.reactor import Reactor
@@ -752,7 +753,8 @@ threading.Thread(target=press).start()
 zmesh.init("local", num_cpus=3)
 def nap():
     print("napping", flush=True)
-    time.sleep(60)
+    while not os.path.exists(go):
+        time.sleep(0.01)
 def stream():
     nap()
     yield 1
@@ -765,23 +767,23 @@ for wait in (
     lambda: next(two.remote()),
     lambda: zmesh.wait([two.remote()]),
 ):
+    go = os.path.abspath(os.urandom(8).hex())
     more = one.remote()
     try:
         wait()
     except KeyboardInterrupt:
-        try:
-            zmesh.get(more)
-        except zmesh.exceptions.TaskCancelledError:
-            print("cancelled", flush=True)
+        open(go, "w").close()
+        zmesh.get(more)
+        print("finished", flush=True)
 """
     process = run(code, tmp_path, stdin=subprocess.PIPE)
     assert process.stdin is not None
     assert process.stdout is not None
-    for tasks in (2, 3, 2, 2, 2, 2):  # wait for all: a queued task could start while the others are cancelled
+    for tasks in (2, 3, 2, 2, 2, 2):
         assert all("napping" in process.stdout.readline() for _ in range(tasks))
         process.stdin.write("its tasks run: press Ctrl-C when it waits for them\n")
         process.stdin.flush()
-        assert process.stdout.readline() == "cancelled\n"
+        assert process.stdout.readline() == "finished\n"
     process.communicate(timeout=60)
     assert process.returncode == 0
 

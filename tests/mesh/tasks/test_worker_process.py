@@ -135,8 +135,7 @@ zmesh.wait([crash.remote()])
     assert "from Python" in printed
 
 
-@pytest.mark.expects_warnings("workers.terminated_threads")
-def test_actor_exit_waits_for_threads_and_reports_those_that_never_finish(tmp_path):
+def test_actor_exit_waits_for_threads_and_ends_those_that_never_finish(tmp_path):
     code = """
 import concurrent.futures, threading
 def write(name):
@@ -154,7 +153,7 @@ zmesh.get(Writer.remote().start.remote())
     done = run_program(tmp_path, code)
     assert (tmp_path / "of_pool").exists()
     assert (tmp_path / "of_thread").exists()
-    assert "actor or worker exited: endless. Stop" in done.stdout + done.stderr
+    assert not done.stderr
 
 
 def patch():

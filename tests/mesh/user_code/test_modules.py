@@ -18,32 +18,31 @@ connection = None
 rate = 1
 
 
-def connect():
-    global connection
-    connection = "there"
-
-
 @zmesh.remote
 def use():
+    global connection
     with lock:
-        if connection is None:
-            connect()
-        return connection
+        connection = connection or "there"
+        return connection and HANDLERS["lock"] is lock and connection
+
+
+HANDLERS = {"lock": lock, "use": use}
+weights = [1]
 
 
 @zmesh.remote
 class User:
+    guard = threading.Lock()
+    name = "nobody"
+
     def use(self):
-        return use.function()
-
-
-def twice_the_rate():
-    return 2 * rate
+        with self.guard:
+            return use.function(), self.name
 
 
 @zmesh.remote
 def rates():
-    return rate, twice_the_rate()
+    return rate, sum(weights)
 """
 
 PLUGIN = """
@@ -60,8 +59,10 @@ SCRIPT = """
 import importlib.util, json, os, sys
 import library, zmesh
 
+library.User.__wrapped__.name = "ann"
 report = {"state": zmesh.get([library.use.remote(), library.User.remote().use.remote()]), "rates": []}
 for library.rate in (1, 5, 1):
+    library.weights.append(1)
     report["rates"].append(zmesh.get(library.rates.remote()))
 
 spec = importlib.util.spec_from_file_location("plugin", os.path.join("plugins", "plugin.py"))
@@ -90,13 +91,12 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return json.loads(done.stdout)
 
 
-def test_remote_and_plain_functions_of_a_module_share_its_globals(report: Any) -> None:
-    """This includes unpicklable variables, such as a lock."""
-    assert report["state"] == ["there", "there"]
+def test_what_cannot_be_pickled_comes_from_the_workers_import(report: Any) -> None:
+    assert report["state"] == ["there", ["there", "ann"]]
 
 
 def test_tasks_see_module_variables_set_by_the_driver(report: Any) -> None:
-    assert report["rates"] == [[1, 2], [5, 10], [1, 2]]
+    assert report["rates"] == [[1, 2], [5, 3], [1, 4]]
 
 
 def test_a_module_that_cannot_be_imported_is_pickled_by_value(report: Any) -> None:

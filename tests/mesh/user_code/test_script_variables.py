@@ -69,10 +69,9 @@ def test_a_class_that_a_result_does_not_contain_cannot_affect_its_consumers(run)
         ("list(map(zmesh.put, range(40)))", "too large"),
     ],
 )
-@pytest.mark.expects_warnings("program.stored_class")
-def test_a_class_that_cannot_be_updated_is_reported(run, value, reason):
-    stderr = run(f"""
-        import threading
+def test_a_class_that_cannot_be_updated_raises(run, value, reason):
+    run(f"""
+        import threading, pytest
 
         class Model:
             def read(self):
@@ -85,10 +84,21 @@ def test_a_class_that_cannot_be_updated_is_reported(run, value, reason):
         setting = 1
         model = zmesh.remote(list).remote([Model()]).pop.remote()
         setting = {value}
-        assert zmesh.get(zmesh.remote(lambda model: model.read()).remote(model)) == 1
+        with pytest.raises(zmesh.exceptions.SerializationError, match="stored Model would use old .*{reason}"):
+            zmesh.get(zmesh.remote(lambda model: model.read()).remote(model))
     """)
-    assert "a stored Model may use old script variables" in stderr
-    assert reason in stderr
+
+
+def test_an_instance_from_an_actor_may_use_large_variables_that_do_not_change(run):
+    assert not run("""
+        class Model:
+            def read(self):
+                return len(table)
+
+        table = bytearray(2 << 20)
+        model = zmesh.remote(list).remote([Model()]).pop.remote()
+        assert zmesh.get(zmesh.remote(lambda model: model.read()).remote(model)) == 2 << 20
+    """)
 
 
 def test_a_task_updates_the_classes_of_its_own_stored_instances(run):
@@ -110,7 +120,6 @@ def test_a_task_updates_the_classes_of_its_own_stored_instances(run):
     """)
 
 
-@pytest.mark.expects_warnings("program.identity")
 def test_an_update_leaves_the_objects_alone_that_an_instance_shares_with_its_class(run):
     run("""
         MISSING, rate = object(), 1
@@ -131,9 +140,10 @@ def test_an_update_leaves_the_objects_alone_that_an_instance_shares_with_its_cla
 
 @pytest.mark.parametrize("holder", ["Node.known", "self.registry", "self.enclosed()"])
 @pytest.mark.parametrize("grows", [False, True])
-@pytest.mark.expects_warnings("program.stored_class")
 def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder, grows):
-    stderr = run(f"""
+    run(f"""
+        import contextlib, pytest
+
         known, rate = [], 1
 
         class Node:
@@ -150,9 +160,9 @@ def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder, grows
         stored, read = zmesh.put(known[0]), zmesh.remote(lambda node: node.read())
         known += [Node()] * {grows}
         for rate in 1, 2:
-            assert zmesh.get(read.remote(stored)) == (True, rate)
+            with pytest.raises(Exception, match="it shares") if {grows} else contextlib.nullcontext():
+                assert zmesh.get(read.remote(stored)) == (True, rate)
     """)
-    assert ("it shares" in stderr) == grows
 
 
 @pytest.mark.parametrize(
@@ -348,8 +358,7 @@ def test_an_actor_learns_of_new_virtual_subclasses(run):
     """)
 
 
-@pytest.mark.expects_warnings("program.discarded_change")
-def test_a_chain_draws_new_numbers_and_a_generator_that_the_script_shares_is_reported(run):
+def test_a_chain_draws_new_numbers_and_a_generator_that_the_script_shares_raises(run):
     program = """
         import random
 
@@ -366,7 +375,8 @@ def test_a_chain_draws_new_numbers_and_a_generator_that_the_script_shares_is_rep
             {}
     """
     assert not run(program.format("assert zmesh.get(walker).last == expected.random() * temperature"))
-    assert "modified `rng` in place" in run(program.format("zmesh.get(walker), rng.random()"))
+    with pytest.raises(AssertionError, match="modified `rng` in place"):
+        run(program.format("zmesh.get(walker), rng.random()"))
 
 
 def test_a_deleted_global_stays_with_the_stored_instance(run):
@@ -1283,16 +1293,6 @@ def test_module_that_submits_its_own_task_at_import_time_raises_an_error(run):
         """,
         web="import zmesh\n@zmesh.remote\ndef one(): return 1\nzmesh.get(one.remote())",
     )
-
-
-def test_errors_logged_by_tasks_are_shown_even_if_the_driver_logs_to_the_null_device(run):  # which pytest installs
-    errors = run("""
-        import logging, os
-
-        logging.root.addHandler(logging.FileHandler(os.devnull))
-        zmesh.get(zmesh.remote(lambda: logging.getLogger("job").error("disk full")).remote())
-    """)
-    assert "disk full" in errors
 
 
 def test_changes_to_a_module_pickled_by_value_reach_workers(run):

@@ -1,8 +1,5 @@
 """An `object()` keeps its identity on every route between processes."""
 
-import itertools
-import re
-
 import pytest
 
 
@@ -97,73 +94,6 @@ def test_a_memo_tells_sentinels_apart_and_returns_them_in_a_later_run(run, tmp_p
         )
         assert stderr.count("an object() without a name") == 1
     assert (tmp_path / "calls").read_text() == "xxxx"
-
-
-COPIED = ["Token()", "lambda: 0", "[]", "tuple([1, 2])", "'no value '.strip()"]
-PRESERVED = ["object()", "Colour.RED", "Singleton()", "Token", "None", "'#'", "dataclasses.MISSING"]
-COMPARISONS = [
-    "self.value is NIL",
-    "NIL is self.value",
-    "self.value is self.NIL",
-    "all(v is NIL for v in [self.value])",
-]
-
-
-@pytest.mark.expects_warnings("program.identity")
-def test_a_warning_names_exactly_the_comparisons_that_differ_in_a_worker(run):
-    script = """
-        import dataclasses, enum, sys
-        class Token: pass
-        class Colour(enum.Enum): RED = 1
-        from library import Singleton
-    """
-    for number, (value, comparison) in enumerate(itertools.product(COPIED + PRESERVED, COMPARISONS)):
-        if value.startswith("lambda") and "self.NIL" in comparison:
-            continue  # that would be a bound method
-        script += f"""
-        NIL = {value}
-        class Box:
-            NIL = NIL
-            def __init__(self, value): self.value = value
-            def check(self): return {comparison}
-        check = zmesh.remote(lambda box: Box.check(box))
-        assert not zmesh.get(check.remote(Box(0)))
-        print("<", file=sys.stderr)
-        print(zmesh.get(check.remote(Box(NIL))), ">", file=sys.stderr)
-        """.replace("NIL", f"NIL{number}")
-    stderr = run(script, library="import functools\nclass Singleton: __new__ = functools.cache(object.__new__)")
-    cases = re.findall(r"(?s)<(.*?)(True|False) >", stderr)
-    assert {("may be false" in logged, result) for logged, result in cases} == {(True, "False"), (False, "True")}
-    assert stderr.count("may be false") == stderr.count("False >")
-
-
-def test_comparing_the_classes_of_instances_causes_no_search(run):
-    run(
-        """
-        import dataclasses
-        from zmesh._runtime.values.state import PROCESS
-
-        @dataclasses.dataclass
-        class Point:
-            x: int
-
-        assert zmesh.get(zmesh.remote(lambda a: a).remote(Point(1))) == Point(1)
-        assert not PROCESS.compared_names
-        """
-    )
-
-
-@pytest.mark.expects_warnings("program.identity")
-def test_every_argument_is_searched_to_its_end_for_compared_variables(run):
-    stderr = run(
-        """
-        NIL = []
-        check = zmesh.remote(lambda items: items[0] is NIL)
-        zmesh.get([check.remote([[], {}]) for _ in range(100)])
-        zmesh.get(check.remote([*map(str, range(50_000)), NIL]))
-        """
-    )
-    assert stderr.count("`is NIL`") == 1
 
 
 def test_assigning_to_an_imported_class_does_not_turn_one_sentinel_into_another(run):

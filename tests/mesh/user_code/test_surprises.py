@@ -46,85 +46,6 @@ main(random.Random())
     assert [line.split("`")[1] for line in errors.splitlines()] == ["enclosed", "model.noise", "draw"]
 
 
-CONFIG = """
-RATE = 1  # a comment
-NAME: str = "a"
-LATER = 1e-3
-SAME = 0x10
-COUNT = 0
-OVERRIDDEN = 1
-if RATE: OVERRIDDEN = 2
-def count():
-    global COUNT
-    COUNT += 1
-"""
-
-
-@pytest.mark.expects_warnings("program.module_variable")
-def test_assignment_to_a_constant_of_a_module_causes_one_warning(run):
-    script = f"""
-import config
-config.RATE = 5
-setattr(config, "NAME", "b")
-count = config.count
-count()
-{INIT}
-later = zmesh.remote(lambda: (config.LATER, config.RATE, config.NAME, config.SAME, config.OVERRIDDEN, count()))
-zmesh.get(later.remote())
-config.LATER = 2
-zmesh.get(later.remote())
-"""
-    lines = run(script, config=CONFIG).splitlines()
-    assert [line.partition("config.")[2].split()[0] for line in lines] == ["NAME", "RATE", "LATER"]
-
-
-WORK = """
-import config
-def scaled(x): return x * config.RATE
-def passed(x, rate): return x * rate + config.SAME
-def assigned(rate):
-    config.RATE = rate
-    return scaled(1)
-def lazily():
-    from config import RATE
-    return RATE
-class Model:
-    def __call__(self, x=1): return scaled(x)
-"""
-READERS = {
-    "task": "zmesh.get(zmesh.remote(work.scaled).remote(1))",
-    "import": "zmesh.get(zmesh.remote(work.lazily).remote())",
-    "argument": "zmesh.get(zmesh.remote(lambda model: model()).remote(work.Model()))",
-    "actor": "zmesh.get(zmesh.remote(work.Model).remote().__call__.remote())",
-    "map": "list(zmesh.map(work.scaled, [1]))",
-    "serve": "from zmesh import serve; serve.run(serve.deployment(work.Model).bind(), route_prefix=None)",
-    "data": "import zmesh.data; zmesh.data.range(1).map(lambda row: {'x': work.scaled(1)}).take_all()",
-    "tune": "from zmesh import tune; tune.Tuner(lambda _: {'x': work.scaled(1)}).fit()",
-    "train": "from zmesh import train; train.DataParallelTrainer(lambda: work.scaled(1)).fit()",
-    "joblib": "import joblib, zmesh.util.joblib as j; j.register(); joblib.Parallel(2, 'zmesh')([(work.lazily,(),{})])",
-    "dask": "import dask, zmesh.util.dask as d; dask.delayed(work.scaled)(1).compute(scheduler=d.get)",
-}
-
-
-@pytest.mark.slow
-@pytest.mark.expects_warnings("program.module_variable")
-@pytest.mark.parametrize("reader", READERS)
-def test_each_interface_warns_of_a_changed_constant_that_its_code_reads(run, reader):
-    errors = run(f"import config, work\nconfig.RATE = 5\n{INIT}{READERS[reader]}", config=CONFIG, work=WORK)
-    assert errors.count("config.RATE has been changed") == 1
-
-
-def test_changed_constant_is_silent_if_it_is_passed_or_assigned(run):
-    script = f"""
-import config, work
-config.RATE = 5
-{INIT}
-assert zmesh.get(zmesh.remote(work.passed).remote(1, config.RATE)) == 21
-assert zmesh.get(zmesh.remote(work.assigned).remote(config.RATE)) == 5
-"""
-    assert not run(script, config=CONFIG, work=WORK)
-
-
 def test_generator_that_an_initializer_or_a_helper_renews_is_silent(run):
     assert not run(f"""
 import random
@@ -166,21 +87,6 @@ assert chdir is os.chdir and not hasattr(chdir, "__wrapped__")
     assert not run(script, model="import scale\ndef score(): return scale.FACTOR", scale="FACTOR = 1")
 
 
-@pytest.mark.slow
-@pytest.mark.expects_warnings("program.reloaded")
-def test_remote_function_from_before_a_reload_causes_a_warning(run):
-    script = f"""
-import importlib, model
-from model import score
-{INIT}
-open("model.py", "a").write(" + 10")
-importlib.reload(model)
-assert zmesh.get([model.score.remote(), score.remote()]) == [11, 1]
-"""
-    errors = run(script, model="import zmesh\n@zmesh.remote\ndef score(): return 1")
-    assert errors.count("is still the old one") == 1
-
-
 CLASSES = """
 import zmesh
 class Base:
@@ -220,7 +126,6 @@ assert "num_returns" in text_of(lambda: deep.options(num_returns=10**9))
 
 C_CHDIR = f"""
 import ctypes, os
-from zmesh._runtime.program import working_directory
 {INIT}
 task = zmesh.remote(lambda: __import__("os").getcwd())
 def move():
@@ -240,17 +145,37 @@ assert zmesh.get(refs) == expected
 """)
 
 
-@pytest.mark.parametrize("has_waited", [False, True])
-@pytest.mark.expects_warnings("program.changed_directory")
-def test_change_of_directory_by_c_code_warns_only_if_tasks_of_a_burst_may_have_missed_it(run, has_waited):
-    errors = run(f"""{C_CHDIR}
-working_directory.INTERVAL_S = 1000
-refs = [task.remote() for _ in range(3)]
-if {has_waited}: zmesh.get(refs)
+def test_a_change_of_directory_by_c_code_applies_at_once_in_a_long_burst(run):
+    assert not run(f"""{C_CHDIR}
+refs = [task.remote() for _ in range(5000)]
 move()
-zmesh.get(refs if {has_waited} else task.remote())
-assert zmesh.get(task.remote()) == os.getcwd()
-move()
-assert zmesh.get(task.remote()) == os.getcwd()
+assert zmesh.get(task.remote()) == os.getcwd() != zmesh.get(refs)[-1]
 """)
-    assert errors.count("without os.chdir") == (not has_waited)
+
+
+def test_a_large_variable_that_changes_between_rounds_is_current_and_within_one_it_raises(run):
+    run(f"""
+import numpy, pytest
+from zmesh._runtime.values import snapshots
+snapshots.CHEAP_S = snapshots.BUDGET_S = snapshots.BUDGET_SHARE = 0
+{INIT}
+def with_tasks(function):
+    task = zmesh.remote(function)
+    return lambda: task.remote().future()
+for make in with_tasks, lambda function: lambda pool=zmesh.Executor(1): pool.submit(function):
+    grid = numpy.zeros(3)
+    submit = make(lambda: grid[0])
+    assert [future.result() for future in [submit() for _ in range(20)]] == [0] * 20
+    grid += 1
+    assert [future.result() for future in [submit() for _ in range(20)]] == [1] * 20
+
+    grid = numpy.zeros(3)
+    submit = make(lambda: __import__("time").sleep(0.2) or grid[0])
+    futures = [submit() for _ in range(3)]
+    grid += 1
+    futures += [submit() for _ in range(3)]
+    for future in futures[3:]:
+        with pytest.raises(zmesh.exceptions.SerializationError, match="`grid` was changed in place"):
+            future.result()
+    assert submit().result() == 1
+""")

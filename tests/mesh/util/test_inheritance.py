@@ -128,8 +128,8 @@ with Pool(1) as pool: print(pool.apply(task))
     assert run("zmesh", script, **modules) == run("fork", script, **modules)
 
 
-def test_a_constant_is_sent_if_the_program_assigns_it(run):
-    script = "import config\nconfig.START = config.START\nprint(Pool(1).apply(config.start) == config.START)"
+def test_what_the_import_computes_is_the_programs(run):
+    script = "import config\nprint(Pool(1).apply(config.start) == config.START)"
     assert run("zmesh", script, config="import time\nSTART = time.time()\ndef start(): return START") == ("True\n", "")
 
 
@@ -172,45 +172,31 @@ from sys import path
 HERE = pathlib.Path(__file__).parent
 OPTIONS = {"input": HERE / "unused.py", "names": [str(HERE / "unused.py")], "rate": 1}
 PID = os.getpid()
-DERIVED = [PID]
-INFO = {"pid": os.getpid()}
 SCALE = abs(1)
-is_ready = False
-def set_up():
-    global is_ready
-    if not is_ready:
-        numpy.seterr(all="raise")
-        is_ready = True
-HUGE = numpy.zeros(1 << 27)
 SCRATCH = tempfile.TemporaryDirectory()
-rng = random.Random()
-db, is_open = None, False
+db = None
 def connect():
-    global db, is_open
-    if not is_open:
-        db, is_open = sqlite3.connect(":memory:"), True
+    global db
+    db = db or sqlite3.connect(":memory:")
     return db
 def task(_):
-    assert DERIVED == [PID] == [os.getpid()] and os.path.isdir(SCRATCH.name) and connect().total_changes == 0
+    assert os.path.isdir(SCRATCH.name) and connect().total_changes == 0
     assert OPTIONS["input"].exists() and os.path.exists(*OPTIONS["names"]) and OPTIONS["rate"] == 2
-    assert environ is os.environ and environ['OWN'] == '1' and str(HERE) in path
-    set_up()
-    assert (INFO["pid"], SCALE, numpy.geterr()["over"]) == (PID, 5, "raise")
+    assert environ is os.environ and environ['OWN'] == '1' and str(HERE) in path and SCALE == 5
     SCRATCH.cleanup()
-    return rng.random()
+    return PID
 """
 
 
-def test_workers_keep_what_the_import_makes_for_each_process(run):
+def test_workers_keep_their_paths_and_what_cannot_be_copied(run):
     script = """
 import os, own, unused
 own.OPTIONS["rate"], unused.N = 2, 2
 own.connect()
-own.set_up()
 def configure(module): module.SCALE = 5
 configure(own)
 with Pool(2, maxtasksperchild=1, options={"runtime_env": {"env_vars": {"OWN": "1"}}}) as pool:
-    assert len(set(pool.map(own.task, range(2)))) == 2
+    assert pool.map(own.task, range(2)) == [os.getpid()] * 2
 assert os.path.isdir(own.SCRATCH.name)
 assert zmesh.get(zmesh.remote(lambda: vars(own)["OPTIONS"]["rate"]).remote()) == 1
 """
@@ -220,13 +206,57 @@ assert zmesh.get(zmesh.remote(lambda: vars(own)["OPTIONS"]["rate"]).remote()) ==
     )
 
 
-@pytest.mark.expects_warnings("program.module_variable")
-@pytest.mark.parametrize("initializer", [None, "work.connect"])
-def test_a_variable_that_cannot_be_sent_is_named_unless_the_initializer_sets_it(run, initializer):
-    work = "import sqlite3\ndb = None\ndef connect():\n global db\n db = sqlite3.connect('')\ndef task(): return not db"
-    script = f"import work\nwork.connect()\nwith Pool(1, {initializer}) as pool: print(pool.apply(work.task))"
-    output, errors = run("zmesh", script, work=work)
-    assert (output, "work.db" in errors) == (f"{not initializer}\n", not initializer)
+def test_a_value_that_workers_cannot_load_fails_every_call(run):
+    script = """
+import config, pytest
+class Broken:
+    def __reduce__(self): return __import__, ("no_such_package",)
+config.MODEL = Broken()
+with Pool(1) as pool:
+    for _ in range(2):
+        with pytest.raises(Exception, match="cannot load the program's value of `MODEL`"): pool.apply(config.read)
+"""
+    run("zmesh", script, config="MODEL = None\ndef read(): return MODEL")
+
+
+def test_a_worker_gets_nothing_of_a_module_that_it_does_not_import(run):
+    script = """
+import gc, private
+def has_password():
+    secret = bytes(reversed(b"2retnuh"))
+    values = [value for holder in gc.get_objects() for value in gc.get_referents(holder)]
+    values += [value for holder in values if type(holder) in (dict, tuple) for value in gc.get_referents(holder)]
+    return any(type(value) is bytes and value is not secret and secret in value for value in values)
+with Pool(1) as pool: print(pool.apply(has_password))
+"""
+    assert run("zmesh", script, private="PASSWORD = 'hunter' + '2'") == ("False\n", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["executor.shutdown(); print('ended')", "pass"])
+def test_an_executor_waits_for_the_threads_of_its_workers(run, end):
+    script = f"""
+import threading, time
+def work(number):
+    threading.Thread(target=lambda: time.sleep(6) or print("saved")).start()
+executor = Executor(2, max_tasks_per_child=2)
+list(executor.map(work, range(3)))
+{end}
+"""
+    assert run("zmesh", script)[0] == "saved\n" * 3 + "ended\n" * (end != "pass")
+
+
+@pytest.mark.slow
+def test_spawned_workers_run_the_exit_handlers_of_c(run):
+    script = """
+import ctypes
+def work():
+    libc = ctypes.CDLL(None)
+    libc.strdup.restype = ctypes.c_void_p
+    libc.__cxa_atexit(libc.puts, ctypes.c_void_p(libc.strdup(b"ended")), None)
+with Executor(1, multiprocessing.get_context("spawn")) as executor: executor.submit(work).result()
+"""
+    assert run("zmesh", script) == ("ended\n", "")
 
 
 NOISY = """

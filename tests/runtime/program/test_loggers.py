@@ -3,7 +3,6 @@
 import io
 import logging
 import random
-import sys
 
 from zmesh._runtime.program import loggers
 
@@ -13,17 +12,13 @@ def test_cached_logging_config_matches_a_fresh_snapshot_after_random_changes(mon
     monkeypatch.setattr(logging.root.manager, "loggerDict", {})
     streams = [io.StringIO(), io.StringIO()]
     handlers = [logging.StreamHandler(stream) for stream in streams]
-    formatters = [logging.Formatter("%(name)s"), logging.Formatter("{message}", style="{")]
     changes = [
         lambda logger, handler: logger.setLevel(rng.randrange(50)),
         lambda logger, handler: setattr(logger, "propagate", not logger.propagate),
         lambda logger, handler: logger.addHandler(handler),
         lambda logger, handler: logger.removeHandler(handler),
-        lambda logger, handler: handler.setLevel(rng.randrange(50)),
-        lambda logger, handler: handler.setFormatter(rng.choice(formatters)),
-        lambda logger, handler: handler.setStream(rng.choice(streams)),
-        lambda logger, handler: setattr(rng.choice(formatters), "datefmt", str(rng.random())),
-        lambda logger, handler: monkeypatch.setattr(sys, "stderr", rng.choice(streams)),
+        lambda logger, handler: logger.addFilter(bool),
+        lambda logger, handler: logger.removeFilter(bool),
     ]
     for _ in range(500):
         rng.choice(changes)(logging.getLogger(".".join(rng.choices("ab", k=rng.randint(1, 3)))), rng.choice(handlers))

@@ -16,6 +16,7 @@ import pytest
 
 from zmesh._runtime.values import snapshots
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
+from zmesh.exceptions import SerializationError
 
 
 class Plain:
@@ -101,23 +102,26 @@ def test_cyclic_values_are_supported():
 def slow_clock(monkeypatch):
     """Every reading of the clock takes 0.1 s, and so does every comparison."""
     monkeypatch.setattr(snapshots, "perf_counter", functools.partial(next, itertools.count(0, 0.1)))
+    monkeypatch.setattr(snapshots, "postponed", {})
 
 
-@pytest.mark.expects_warnings("program.large_variable")
 @pytest.mark.parametrize("is_called_again", [False, True])
-def test_a_change_after_a_skipped_comparison_causes_a_warning(slow_clock, caplog, is_called_again):
+def test_a_change_after_a_postponed_comparison_raises_for_the_calls_since(slow_clock, monkeypatch, is_called_again):
+    monkeypatch.setattr(snapshots.PROCESS, "next_call", itertools.count(10).__next__)
     table = np.zeros(3)
     snapshot = Snapshot("table", table)
-    assert not any(snapshot.changed() for _ in range(100))
-    assert not caplog.messages
+    while len(snapshots.postponed) < 2:
+        assert not snapshot.changed()
     table[0] = 1
     if is_called_again:
-        assert any(snapshot.changed() for _ in range(20))  # the budget refills
-    else:
-        del snapshot
-    [message] = caplog.messages
-    assert "`table` was changed in place" in message
-    assert "zmesh.put" in message
+        with pytest.raises(SerializationError, match="`table` was changed in place"):
+            any(snapshot.changed() for _ in range(20))  # the budget refills
+    for _ in range(2):
+        with pytest.raises(SerializationError, match="`table` was changed in place"):
+            snapshots.check_result(10)
+    snapshots.check_result(9)
+    snapshots.check_result(11)
+    assert snapshot.changed()
 
 
 def test_forced_comparison_detects_changes_even_if_comparing_is_slow(slow_clock, caplog):

@@ -303,12 +303,9 @@ def test_env_vars_select_the_source_of_pip_packages(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("process", "root")
-@pytest.mark.expects_warnings("runtime_env.already_imported")
-def test_a_version_that_cannot_replace_an_imported_one_causes_a_warning(tmp_path, caplog):
-    enter_pip([wheel(tmp_path, "pluggy", "0.1"), wheel(tmp_path, "lz4", "0.1"), wheel(tmp_path, "ruff", "0.1")])
-    (warning,) = [line for line in caplog.messages if "already imported" in line]
-    assert "instead of the runtime_env's 0.1" in warning
-    assert "pluggy" in warning
+def test_a_version_that_cannot_replace_an_imported_one_is_an_error(tmp_path):
+    with pytest.raises(RuntimeEnvError, match=r"pluggy \S+ instead of the runtime_env's 0\.1"):
+        enter_pip([wheel(tmp_path, "pluggy", "0.1"), wheel(tmp_path, "lz4", "0.1"), wheel(tmp_path, "ruff", "0.1")])
 
 
 def test_only_env_vars_that_affect_pip_require_a_separate_installation():

@@ -4,12 +4,12 @@ import functools
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 CONNECT_TIMEOUT_S = 3.0
 PROBE_SHARE = 0.02  # of the time, at most, is spent on trying an unreachable endpoint again
 
-_ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")  # in order of precedence
+ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")  # in order of precedence
 _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _REFUSAL = (
     r"(?s)AWS Error (ACCESS_DENIED|INVALID_ACCESS_KEY_ID|SIGNATURE_DOES|UNKNOWN \(HTTP status 40[03])|CredentialsError"
@@ -19,7 +19,7 @@ _REFUSAL = (
 
 sent_endpoint = ""  # if the program has none, each host uses its own
 of_host: dict[str, str | None] = {}  # the endpoint variables that neither the program nor a runtime_env has set
-unsent: dict[str, str | None] = {}  # this host's value of each AWS variable that differs in the program's shell
+unsent: dict[str, str | None] = {}  # this host's value of each AWS credential of the program's shell
 # For same_server.py: ask the driver for an object at a URL, and whether it runs, which blocks while it is offline.
 request_marker: Callable[[str], None] = lambda location: None  # noqa: E731
 is_driver_running: Callable[[], bool] = lambda: False  # noqa: E731
@@ -28,18 +28,26 @@ _reached: set[str] = set()
 _retry_at: dict[str, float] = {}  # by unreachable endpoint
 
 
-def note_host(differing: dict[str, str | None]) -> None:
-    """Record the settings of a worker's host, given its values of the variables that differ in the program's shell."""
+def note_host(withheld: Iterable[str], assigned: Iterable[str]) -> None:
+    """Record the settings of a worker's host, given the credentials that its program keeps, and what it assigns."""
     global unsent, of_host
-    unsent = {name: own for name, own in differing.items() if name.startswith("AWS_")}
-    of_host = {name: os.environ.get(name) for name in _ENDPOINTS}
+    unsent = {name: os.environ.get(name) for name in withheld if name.startswith("AWS_")}
+    of_host = {name: os.environ.get(name) for name in ENDPOINTS}
+    ignore(assigned)
+
+
+def ignore(names: Iterable[str]) -> None:
+    """Record that the program or a runtime environment has set these variables for its tasks."""
+    for name in names:
+        unsent.pop(name, None)
+        of_host.pop(name, None)
 
 
 def own_endpoint() -> str:
     """Return the endpoint of this process's variables or profile, or "" if there is none or it holds a password."""
     if os.environ.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "").lower() == "true":
         return ""
-    endpoint = next(filter(None, map(os.environ.get, _ENDPOINTS)), "") or _profile_endpoint()
+    endpoint = next(filter(None, map(os.environ.get, ENDPOINTS)), "") or _profile_endpoint()
     return "" if "@" in endpoint else endpoint
 
 
@@ -98,7 +106,7 @@ def _accepts_connections(endpoint: str) -> bool:
 
 def endpoint_variable() -> str:
     """Return the name of the variable that selects the endpoint of this process."""
-    return next(filter(os.environ.get, _ENDPOINTS), _ENDPOINTS[-1])
+    return next(filter(os.environ.get, ENDPOINTS), ENDPOINTS[-1])
 
 
 def has_other_endpoint() -> bool:
@@ -117,7 +125,7 @@ def explain(error: BaseException) -> str:
         return ""  # they may well be the program's
     first = "" if any(name in _KEYS for name in names) else "export them and "
     names = sorted(
-        {*_KEYS, *(name for name in names if not re.search("FILE$|^AWS_CONTAINER_", name))}
+        {*_KEYS, *(name for name in names if not re.search("FILE$|^AWS_(CONTAINER|ROLE)_", name))}
     )  # no paths or profile
     return (
         f"Your AWS credentials are not sent to other hosts. To send them, {first}call "

@@ -12,6 +12,9 @@ TAIL_BYTES_MAX = 4 * 1024
 # The standard output of functions whose names begin like this is shown unchanged, as with the original libraries.
 POOL_WORKER, DASK_TASK = UNPREFIXED = "pool:Worker", "dask:"
 
+# A marker whose second name starts with this carries a piece of a log record. It is also the function of that Text.
+RECORD = "\x01record"
+
 Text = tuple[str, bytes]  # (function, lines); the last line may continue in the function's next Text
 
 
@@ -48,6 +51,9 @@ class LogStream:
             self._append(before.decode(errors="replace"), first, shown)
             if before == after:
                 shown += self.rest()
+            elif after.startswith(RECORD.encode()):
+                shown.append((RECORD, after[len(RECORD) :]))
+                after = before
             first, name = text, after.decode(errors="replace")
         self._append(name, first, shown)
         return shown

@@ -6,6 +6,7 @@ _core/output/flow.py is the node's side, and _core/output/writers.py tracks whic
 from typing import ClassVar
 
 from zmesh._core.effects import Effect, Send, Show
+from zmesh._core.output.lines import RECORD
 from zmesh._core.output.writers import Writers
 from zmesh._core.records import Entry, Handles
 from zmesh._core.tickets import Tickets
@@ -45,7 +46,10 @@ class OutputReader:
     def log(self, peer: PeerID, message: Log, now: float) -> None:
         """Display worker output that a node has forwarded."""
         del now
-        texts = [(f"({n or 'worker'} pid={message.pid}) ", text.decode(errors="replace")) for n, text in message.texts]
+        texts = [
+            (name if name == RECORD else f"({name or 'worker'} pid={message.pid}) ", text.decode(errors="replace"))
+            for name, text in message.texts
+        ]
         self._effects.append(Show(message.stream, texts, peer, message.worker))
 
     handles: ClassVar[Handles] = {

@@ -10,7 +10,7 @@ from zmesh._core.roles.clients import Clients
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.remote_nodes import UNDECIDED, RemoteNodes
 from zmesh._core.scheduling.workers import Worker
-from zmesh._wire.constraints import shares_directories
+from zmesh._wire.constraints import for_other_nodes, shares_directories
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import (
     CheckShare,
@@ -87,7 +87,8 @@ class Shares:
     def _doubt(self, job: PeerID, node: NodeID) -> None:
         if node != job[:NODE_ID_BYTES]:
             self._remote_nodes.left_out[job][node] = UNDECIDED
-            self._effects.append(Send(node_peer(node), CheckShare(job, self._clients.config_of(job))))
+            config = for_other_nodes(self._clients.config_of(job))
+            self._effects.append(Send(node_peer(node), CheckShare(job, config)))
 
     def _leave_out(self, job: PeerID, node: NodeID, problem: str) -> None:
         self._remote_nodes.left_out[job][node] = problem

@@ -36,10 +36,6 @@ class Unresolved:
         self._actors.kill(actor, now, no_restart=no_restart, is_exit=is_exit)
         self._victim.serve(now)
 
-    def cancel_all(self, now: float) -> None:
-        """Cancel every task and actor call after the user has pressed Ctrl-C. Actors keep running."""
-        self._cancel([task for task in self.all() if type(task) is not Creation], now)
-
     def drop_tasks(self, now: float) -> list[Task]:
         """Cancel the tasks of a job that is ending. Return those whose results were never requested."""
         tasks = [task for task in self.all() if type(task) is Task]

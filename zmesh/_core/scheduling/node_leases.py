@@ -18,7 +18,7 @@ from zmesh._core.effects import Effect, Send
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import ClientDemand, template_of
 from zmesh._core.shapes import ShapeKey, add_to, shape_key
-from zmesh._wire.constraints import SPREAD
+from zmesh._wire.constraints import SPREAD, for_other_nodes
 from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, NodeLease, Shape
 from zmesh._wire.messages.waiting import NoRoom
@@ -185,7 +185,7 @@ class NodeLeases:
     def _send_lease(self, demand: ClientDemand, thief: NodeID, lease: Lease) -> None:
         self._number += 1
         lease.number = self._number
-        config = self._config_of(demand.job) if lease.workers else {}
+        config = for_other_nodes(self._config_of(demand.job)) if lease.workers else {}
         template = template_of(demand.job, config, (), demand) if lease.workers else None
         message = NodeLease(
             demand.client,

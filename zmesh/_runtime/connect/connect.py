@@ -95,10 +95,10 @@ def connect(
     if not worker_ahead:  # shell jobs run no faster with short time slices, and setting them needs a slow import
         time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
         _import_session(functions=False)
-    from zmesh._options.limits import DEFAULT_NAMESPACE
+    from zmesh._options.limits import own_namespace
     from zmesh._runtime.connect.node_link import NodeLink
 
-    namespace = namespace or DEFAULT_NAMESPACE
+    namespace = namespace or own_namespace()
     link = NodeLink(record, "driver", is_private=node is not None, namespace=namespace, preload=preload, share=share)
     try:
         if worker_ahead:

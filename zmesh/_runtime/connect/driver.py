@@ -102,6 +102,7 @@ class DriverSession(Session):
         }
         if kind == "driver":
             wrapped_functions.wrap(change_detection.user_modules())
+            wrapped_functions.wrap_loggers()
             working_directory.watch()
         set_route(log_here)
         descriptors.raise_limit(descriptors.CLIENT_LIMIT)

@@ -51,15 +51,13 @@ class NodeLink:
         self.run_dir = rundir.RunDir(record["path"])
         self.me = local_peer(node_id, os.urandom(TOKEN_BYTES))
         self._node = node_peer(node_id)
-        if kind == "driver" and not is_private:
-            state.compare_with(record["pid"])
         self.began = job_config()
         config = {**self.began, "namespace": namespace, "preload": list(preload), "driver": self.me}
         self.share = share
         if share is not None:
             config["share"] = list(share)
         if kind == "driver" and (record.get("relay") or not is_private):
-            config["variables"] = state.checksums()
+            config |= state.shell_state(record["pid"])
             if record.get("relay") or not machine.is_loopback(record.get("host", "127.0.0.1")):
                 config["own_modules"] = packages.own_modules()
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config)

@@ -4,7 +4,7 @@ import glob
 import importlib
 import os
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.files import aws
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 # These are also sent for detached actors.
 _FOR_ANY_DRIVER = (
-    CopyEvent.VARIABLE_READ,
     CopyEvent.CONTENTS,
     CopyEvent.WRITTEN_ELSEWHERE,
     CopyEvent.SUFFIXES_READ,
@@ -97,7 +96,6 @@ class WorkerFiles:
     def _watch_accesses(self, config: dict[str, Any]) -> None:
         from zmesh._runtime.files.watching import (
             callers,
-            shell_variables,  # not needed on one host
             task_accesses,  # not needed on one host
         )
 
@@ -106,19 +104,9 @@ class WorkerFiles:
         accesses = self.accesses = task_accesses.TaskAccesses(self._watcher)
         if shared.share is None or shared.view.moved:
             accesses.install()
-        shell_variables.watch(
-            config.get("variables", {}), lambda name: accesses.report_soon(CopyEvent.VARIABLE_READ, name)
-        )
 
     def _request_marker(self, location: str) -> None:
         self._send_report(CopyReport(CopyEvent.MARKER_WANTED, os.uname().nodename, os.fsencode(location), b""))
-
-    def ignore_variables(self, names: Iterable[str | bytes]) -> None:
-        """Stop watching the environment variables that the program has set for its tasks."""
-        if self.accesses is not None:
-            from zmesh._runtime.files.watching import shell_variables
-
-            shell_variables.ignore(names)
 
     def _report(self, report: CopyReport) -> None:
         if self._serves_driver:

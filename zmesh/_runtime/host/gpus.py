@@ -120,18 +120,6 @@ class Allocation:
     def _is_unrestricted(self, env_vars: Mapping[str, str]) -> bool:
         return self._has_ray_semantics() and ray_leaves_visible(env_vars, has_gpus=bool(self.devices))
 
-    def conflict(self, env_vars: Mapping[str, str]) -> str:
-        """Return a warning if a runtime environment names GPUs that differ from the allocation, and "" otherwise."""
-        for name in () if self._is_unrestricted(env_vars) else VARIABLES:
-            text = env_vars.get(name)
-            if text is None or text == self._variables[name]:
-                continue
-            if self.devices:
-                return f"{name}={text} in runtime_env is ignored: work with num_gpus sees only its reserved GPUs"
-            if parse(text):
-                return f"{name}={text} in runtime_env exposes GPUs that are unreserved and may be in use: set num_gpus"
-        return ""
-
 
 def _assign(variables: Mapping[str, str | None]) -> None:
     for name, value in variables.items():

@@ -31,6 +31,7 @@ PROGRESS_INTERVAL_S = 1.5
 # Settings and environment variables that hold paths. The paths are made absolute, as the node runs in another
 # directory.
 _PATH_SETTINGS = ("key_file", "spill_directory")
+HASH_SEED = "0"  # the PYTHONHASHSEED of all workers, so that `hash(text)` is the same on every host
 PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZMESH_CACHE_DIR")
 # The node starts with garbage collection disabled, because collection slows imports and frees almost nothing. The node
 # enables collection after start-up.
@@ -211,6 +212,8 @@ def _launch(*, private: bool) -> "tuple[subprocess.Popen[bytes], int]":
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
     path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(exceptions.__file__))])
     variables = os.environ | path_variables
+    if not (private and variables.get("PYTHONHASHSEED", "").isdigit()):
+        variables["PYTHONHASHSEED"] = HASH_SEED
     if not private:  # ssh and systemd activate no environment
         from zmesh._runtime.host import conda
 

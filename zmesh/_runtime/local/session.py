@@ -15,7 +15,7 @@ from zmesh._core.records import Entry, Spec, Task
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.shapes import add_to
 from zmesh._core.timers import Timers
-from zmesh._options.limits import DEFAULT_NAMESPACE, STREAMING
+from zmesh._options.limits import STREAMING, own_namespace
 from zmesh._runtime.connect.shutdown import end_work
 from zmesh._runtime.host import interrupts
 from zmesh._runtime.host.processes import describe_status
@@ -129,7 +129,7 @@ class LocalSession(Session):
         }
         reactor = LocalReactor(core, links, handlers, None)
         information = {"node": NODE.hex(), "pid": os.getpid(), "local": True}
-        namespace = namespace or DEFAULT_NAMESPACE
+        namespace = namespace or own_namespace()
         store = Store("", me, lazy=True)
         super().__init__(core, reactor, lambda: store, me, information, namespace=namespace)
         self.values = LocalValues(self)

@@ -10,7 +10,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._core import effects as fx
-from zmesh._core.output.lines import Text
+from zmesh._core.output.lines import RECORD, Text
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.scheduling.workers import STARTING
 from zmesh._core.timers import Timers
@@ -169,8 +169,9 @@ class WorkerProcesses:
     def _on_output(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
         """Store lines that a worker has printed, and send them to its driver."""
         worker = self._core.matchmaking.workers.get(peer)
-        if worker is not None and worker.job:
-            self.recordings.printed(worker, stream, texts, monotonic())
+        lines = [(name, text) for name, text in texts if name != RECORD]  # records have not passed the filters yet
+        if worker is not None and worker.job and lines:
+            self.recordings.printed(worker, stream, lines, monotonic())
         return self._core.outputs.wrote(peer, stream, texts)
 
     def _on_reports(self, fd: int) -> None:

@@ -5,6 +5,7 @@ import os
 
 from zmesh._base.escaping import escape_unprintable
 from zmesh._core.effects import Show, UnhandledError
+from zmesh._core.output.lines import RECORD
 from zmesh._core.output.screen import Screen
 from zmesh._runtime.host.rundir import DETACHED_LOGS
 from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
@@ -29,6 +30,7 @@ class DetachedLog:
         texts = [
             self._screen.show((effect.worker, effect.stream, escape_unprintable(label)), text)
             for label, text in effect.texts
+            if label != RECORD
         ]
         self.write("".join(texts) + self._screen.end())
 

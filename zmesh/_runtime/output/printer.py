@@ -1,7 +1,9 @@
 """Prints task output in a dedicated thread, so that a slow consumer of stdout or stderr blocks no other thread."""
 
+import binascii
 import contextlib
 import io
+import itertools
 import os
 import queue
 import select
@@ -9,13 +11,14 @@ import stat
 import sys
 import threading
 from collections.abc import Callable
+from contextvars import Context
 from time import monotonic
 from typing import Any, TextIO
 
 from zmesh import _system
 from zmesh._base.escaping import escape_unprintable
 from zmesh._core import effects as fx
-from zmesh._core.output.lines import UNPREFIXED
+from zmesh._core.output.lines import RECORD, UNPREFIXED
 from zmesh._core.output.screen import Notebook, Screen, Terminal
 from zmesh._runtime.program import notebook, ray_mode
 
@@ -41,6 +44,7 @@ class Printer:
         self.printed = 0  # number of output messages printed
         self._thread: threading.Thread | None = None
         self._is_closed = False
+        self._records: dict[tuple[bytes, str], list[str]] = {}  # unfinished log records, by worker and thread
         notebook.watch()
 
     def put(self, effect: fx.Show) -> None:
@@ -79,11 +83,14 @@ class Printer:
 
     def _run(self) -> None:
         while (effect := self._queue.get()) is not None and not self._is_closed:
-            stream = sys.stdout if effect.stream == 1 else sys.stderr
-            # Drop the text if it cannot be written: the driver may have closed its stdout, or the process that reads
-            # the driver's output may have exited.
-            with contextlib.suppress(OSError, ValueError):
-                self._show(stream, effect)
+            for is_record, texts in itertools.groupby(effect.texts, lambda text: text[0] == RECORD):
+                if is_record:
+                    with contextlib.suppress(ValueError):  # a task has printed bytes that resemble a record
+                        self._log(effect.worker, [piece for _, piece in texts])
+                else:
+                    self._try_to_show(fx.Show(effect.stream, list(texts), effect.node, effect.worker))
+            if not effect.texts:
+                self._try_to_show(effect)
             self.begun = any(screen.last for screen in self._screens.values())
             with self._change:
                 self._pending -= 1
@@ -91,6 +98,26 @@ class Printer:
                 self._change.notify_all()
             if effect.texts:
                 self._shown(effect)
+
+    def _log(self, worker: bytes, pieces: list[str]) -> None:
+        """Pass the records that these pieces complete to the program's loggers."""
+        from zmesh._runtime.output import log_records
+
+        if any(screen.last for screen in self._screens.values()):  # a handler may print
+            self._try_to_show(fx.Show(2, [], b"", b""))
+        context = notebook.cell().context
+        for piece in pieces:
+            writer, continues, text = piece.split(" ")
+            self._records.setdefault((worker, writer), []).append(text)
+            if continues != "+":
+                record = binascii.a2b_base64("".join(self._records.pop((worker, writer))))
+                (Context() if context is None else context.copy()).run(log_records.handle, record)
+
+    def _try_to_show(self, effect: fx.Show) -> None:
+        # Drop the text if it cannot be written: the driver may have closed its stdout, or the process that reads the
+        # driver's output may have exited.
+        with contextlib.suppress(OSError, ValueError):
+            self._show(sys.stdout if effect.stream == 1 else sys.stderr, effect)
 
     def _show(self, stream: TextIO | None, effect: fx.Show) -> None:
         """Print one output message. A message without text ends an unfinished line."""

@@ -6,17 +6,20 @@ that produced it, even the output of C libraries and subprocesses. Flushing a pa
 marker.
 """
 
+import binascii
 import contextlib
 import ctypes
 import io
+import logging
 import os
+import select
 import sys
 from threading import get_ident
 from time import monotonic, sleep
 from typing import Any
 
 from zmesh import _system
-from zmesh._core.output.lines import mark
+from zmesh._core.output.lines import RECORD, mark
 from zmesh._core.output.writers import Writers
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
@@ -24,6 +27,7 @@ UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
 # stop writing.
 LINGER_S = 60.0
 LINGER_POLL_INTERVAL_S = 0.001
+NAME_LENGTH_MAX = select.PIPE_BUF // 8  # of the function in the marker of a log record
 _IOLBF = 1  # line buffering, see setvbuf(3)
 
 _libc = ctypes.CDLL(None)
@@ -138,6 +142,18 @@ class WorkerOutput:
     def mark_flushed(self, fd: int) -> None:
         """Write the marker that makes the node forward a partial line."""
         os.write(self._pipes[fd - 1], mark(self._function, self._function))
+
+    def send_record(self, record: logging.LogRecord) -> None:
+        """Write a pickled log record for the driver, in markers so small that the pipe never splits or mixes them."""
+        from zmesh._runtime.output.log_records import pack
+
+        self._writers.note()
+        text, function = binascii.b2a_base64(pack(record), newline=False).decode(), self._function[:NAME_LENGTH_MAX]
+        writer = f"{RECORD}{os.getpid()}.{get_ident()}"
+        size = select.PIPE_BUF - len(mark(function, f"{writer} + "))
+        for start in range(0, len(text), size):
+            continues = "+" if start + size < len(text) else "."
+            os.write(self._pipes[1], mark(function, f"{writer} {continues} {text[start : start + size]}"))
 
     def switch(self, function: str) -> None:
         """Record that another function starts. Call this before updating the worker's shared-memory status record."""

@@ -1,32 +1,37 @@
-"""The logging configuration that tasks inherit from their driver: levels, and stream and file handlers."""
+"""Gives workers the levels of the driver's loggers, and has them send their records to the driver's handlers.
 
-import fcntl
+Records travel in a worker's stderr pipe, so they arrive before its results, and a slow handler slows the task.
+"""
+
 import logging
 import operator
 import os
 import sys
+from collections.abc import Callable
 from typing import Any
 
-from zmesh._runtime.share.worker import shared
-
-_STYLES = {"StrFormatStyle": "{", "StringTemplateStyle": "$"}
-
-_settings_of = operator.attrgetter("level", "propagate", "handlers")
+_settings_of = operator.attrgetter("level", "propagate", "handlers", "filters")
 _latest: "_Snapshot | None" = None
 _configured: list[str] = []  # the loggers that have the driver's configuration
+# In a worker, sends a record to the driver. None if that may have exited, as for a detached actor.
+send: Callable[[logging.LogRecord], None] | None = None
 
 
 def state() -> dict[str, Any]:
-    """Return {name: [level, propagate, handlers]} for the loggers that are configured. The root's name is "".
+    """Return the level of `logging.disable`, and {name: [level, propagate, handlers]} for the configured loggers.
 
-    Each handler is [file path or stream name, level, format, date format, style]. Only handlers that write to a file,
-    stdout or stderr are included.
+    The root's name is "". `handlers` describes each one, or is None if the logger has neither handlers nor filters.
     """
     global _latest
     latest = _latest
     if latest is None or latest.is_outdated():
         latest = _latest = _Snapshot()
     return latest.state
+
+
+def expects_records() -> bool:
+    """Return whether this process has told workers to send it records."""
+    return _latest is not None and any(handlers is not None for _, _, handlers in _latest.state["loggers"].values())
 
 
 class _Snapshot:
@@ -38,107 +43,72 @@ class _Snapshot:
             name: logger for name, logger in self._registry.items() if isinstance(logger, logging.Logger)
         }
         self._loggers = list(loggers.values())
-        self._settings = [(logger.level, logger.propagate, list(logger.handlers)) for logger in self._loggers]
-        self._streams = sys.stdout, sys.stderr
-        handlers = [handler for logger in self._loggers for handler in logger.handlers]
-        self._attributes = [
-            getattr(part, "__dict__", {}) for handler in handlers for part in (handler, handler.formatter)
-        ]
-        self._values = [dict(attributes) for attributes in self._attributes]
-        self.state = {
-            name: [
-                logger.level,
-                logger.propagate,
-                [description for description in map(_describe, logger.handlers) if description],
-            ]
+        self._settings = [(one.level, one.propagate, list(one.handlers), list(one.filters)) for one in self._loggers]
+        configured = {
+            name: [logger.level, logger.propagate, _describe_all(logger)]
             for name, logger in loggers.items()
-            if (logger.level or logger.handlers or not logger.propagate) and name.partition(".")[0] != "zmesh"
+            if name.partition(".")[0] != "zmesh" and _settings_of(logger) != (0, True, [], [])
         }
+        self.state: dict[str, Any] = {"loggers": configured, "disabled": logging.root.manager.disable}
 
     def is_outdated(self) -> bool:
-        """Return whether a logger, handler or formatter may have changed."""
-        try:
-            return (
-                self._registry != logging.root.manager.loggerDict
-                or self._settings != list(map(_settings_of, self._loggers))
-                or self._streams != (sys.stdout, sys.stderr)
-                or self._values != self._attributes
-            )
-        except Exception:  # an attribute of a handler was replaced by something that cannot be compared
-            return True
+        """Return whether a logger has changed."""
+        return (
+            self._registry != logging.root.manager.loggerDict
+            or self._settings != list(map(_settings_of, self._loggers))
+            or self.state["disabled"] != logging.root.manager.disable
+        )
 
 
-def _describe(handler: logging.Handler) -> list[Any]:
-    formatter: Any = handler.formatter or logging.Formatter("%(message)s")
-    settings = [handler.level, formatter._fmt, formatter.datefmt, _STYLES.get(type(formatter._style).__name__, "%")]
-    stream = getattr(handler, "stream", None)
-    for name in ("stderr", "stdout"):
-        if stream is not None and stream in (getattr(sys, name), getattr(sys, f"__{name}__")):
-            return [name, *settings]
-    # Skip a handler that writes to os.devnull, as pytest installs. If a worker had that handler, `logging` would no
-    # longer fall back to printing warnings and errors on stderr.
-    if isinstance(handler, logging.FileHandler) and handler.baseFilename != os.devnull:
-        if stream is not None:
-            # Switch the driver's file to append mode, so that the driver and its workers do not overwrite each other's
-            # lines.
-            fcntl.fcntl(stream, fcntl.F_SETFL, fcntl.fcntl(stream, fcntl.F_GETFL) | os.O_APPEND)
-        return [handler.baseFilename, *settings]
-    return []
+def _describe_all(logger: logging.Logger) -> list[str] | None:
+    handlers = [handler for handler in logger.handlers if type(handler) is not logging.NullHandler]
+    return list(map(_describe, handlers)) if handlers or logger.filters else None
 
 
-def take_over(config: dict[str, Any], *, elsewhere: bool) -> None:
-    """Give the loggers of this worker the levels and handlers of the driver.
+def _describe(handler: logging.Handler) -> str:
+    return ascii((type(handler).__qualname__, os.path.basename(getattr(handler, "baseFilename", ""))))
 
-    Args:
-        config: what `state` returned in the driver.
-        elsewhere: the driver runs on another host, so its handlers for unshared files are redirected to stderr.
-    """
-    for name in {*_configured, *config}:
+
+def take_over(config: dict[str, Any]) -> None:
+    """Configure the loggers of this worker. `config` is what `state` returned in the driver."""
+    logging.disable(config["disabled"])
+    for name in {*_configured, *config["loggers"]}:
         logger = logging.getLogger(name)
-        logger.handlers = [handler for handler in logger.handlers if not isinstance(handler, _ProgramHandler)]
-        level, logger.propagate, handlers = config.get(name, (logging.NOTSET, True, ()))
+        level, logger.propagate, handlers = config["loggers"].get(name, (logging.NOTSET, True, None))
         logger.setLevel(level)
-        for target, *settings in handlers:
-            is_unreachable = elsewhere and os.sep in target and not shared.contains(shared.locate(target))
-            logger.addHandler(_ProgramHandler(logger, "stderr" if is_unreachable else shared.locate(target), *settings))
-    _configured[:] = config
+        own = [handler for handler in logger.handlers if not isinstance(handler, _Forwarder)]
+        logger.handlers = own if handlers is None else [_Forwarder(logger, handlers), *own]
+    _configured[:] = config["loggers"]
 
 
-class _ProgramHandler(logging.StreamHandler[Any]):
-    """Mirrors one of the driver's handlers: it writes in the same format, to the same stream or file."""
+class _Forwarder(logging.Handler):
+    """Stands for the handlers that one logger has in the driver."""
 
-    def __init__(
-        self, logger: logging.Logger, target: str, level: int, form: str, dates: str | None, style: Any
-    ) -> None:
-        self._logger = logger
-        self._file: logging.Handler | None = None
-        if os.sep in target:
-            from logging.handlers import WatchedFileHandler  # slow to import
-
-            self._file = WatchedFileHandler(target, delay=True)
-        super().__init__(None if self._file else getattr(sys, target))
-        self.setLevel(level)
-        self.setFormatter(logging.Formatter(form, dates, style, validate=False))
+    def __init__(self, logger: logging.Logger, handlers: list[str]) -> None:
+        super().__init__()
+        self._logger, self._handlers = logger, handlers
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a log record. To avoid duplicates, skip it if the logger is not the root and has its own handler."""
-        if self._logger is logging.root or all(
-            isinstance(handler, _ProgramHandler) for handler in self._logger.handlers
-        ):
-            if self._file is None:
-                super().emit(record)
-            else:
-                # This handler serves as the formatter, which works because a formatter needs only a `format` method.
-                self._file.setFormatter(self)  # type: ignore[arg-type]
-                self._file.emit(record)
+        """Send a record, unless a logger further down has done so: the driver propagates it by itself."""
+        logger = self._logger
+        try:
+            if send is None:
+                if len(logger.handlers) == 1 and self._is_first(record):
+                    sys.stderr.write(f"{logging.Formatter(logging.BASIC_FORMAT).format(record)}\n")
+                return
+            # A module that adds a handler when it is imported has done so in the driver too.
+            for handler in logger.handlers[1:]:
+                if _describe(handler) in self._handlers:
+                    logger.handlers.remove(handler)
+            if self._is_first(record):
+                send(record)
+        except Exception:
+            self.handleError(record)
 
-    def format(self, record: logging.LogRecord) -> str:
-        """Format a log record, substituting "-" for fields that only the driver's logging filters would add."""
-        while True:
-            try:
-                return super().format(record)
-            except ValueError as error:
-                missing = error.__context__
-                if not isinstance(missing, KeyError) or hasattr(record, missing.args[0]):
-                    raise
-                setattr(record, missing.args[0], "-")
+    def _is_first(self, record: logging.LogRecord) -> bool:
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None and logger is not self._logger:
+            if any(isinstance(handler, _Forwarder) for handler in logger.handlers):
+                return False
+            logger = logger.parent
+        return True

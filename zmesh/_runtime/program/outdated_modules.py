@@ -1,7 +1,6 @@
-"""Warns if a task imports a user module that is not shipped with the job, and that differs from the driver's.
+"""Keeps a task from importing a module that is not shipped with the job, and that differs from the driver's.
 
-Such modules are outside the script's directory: on PYTHONPATH, or in an editable installation. A difference may be
-intended, as in a module with the settings of each host, so it is not an error.
+Such modules are outside the script's directory: on PYTHONPATH, or in an editable installation.
 """
 
 import contextlib
@@ -9,63 +8,71 @@ import functools
 import os
 import sys
 import zlib
+from importlib.machinery import PathFinder
+from types import ModuleType
+from typing import Any
 
 import msgpack
 
-from zmesh._base.log import warn
-from zmesh._base.user_modules import is_user_file, is_zmesh_module
+from zmesh._base.user_modules import is_user_file
 from zmesh._runtime.program.files import is_below
+from zmesh.exceptions import RuntimeEnvError
+
+CHECKSUMS_MAX = 4096
 
 
-def summary(root: str) -> bytes | None:
-    """Return the paths and checksums of imported user modules outside `root`, or None. Each file is read only once."""
-    return _summary(root, len(sys.modules))
-
-
-@functools.lru_cache(1)
-def _summary(root: str, _module_count: int) -> bytes | None:
-    files = []
-    for name, module in sys.modules.copy().items():
-        path = None if name.startswith("__") or is_zmesh_module(name) else getattr(module, "__file__", None)
-        if type(path) is str and path.endswith(".py") and is_user_file(path) and not (root and is_below(path, root)):
+def summary(modules: list[ModuleType], root: str) -> bytes | None:
+    """Return the names and checksums of those modules that are outside `root`, or None."""
+    checksums = {}
+    for module in modules:
+        if not (root and is_below(str(module.__file__), root)):
             with contextlib.suppress(OSError):
-                files.append((os.fsencode(path), _checksum(os.fsencode(path))))
-    return zlib.compress(msgpack.packb(files)) if files else None
+                checksums[module.__name__] = _checksum(str(module.__file__))
+    return msgpack.packb(checksums) if checksums else None
 
 
-@functools.cache
-def _checksum(path: bytes) -> int:
+def _checksum(path: str) -> int:
+    status = os.stat(path)
+    return _read_checksum(path, status.st_mtime_ns, status.st_size)
+
+
+@functools.lru_cache(CHECKSUMS_MAX)
+def _read_checksum(path: str, _modified_ns: int, _size: int) -> int:
     with open(path, "rb") as file:
         return zlib.crc32(file.read())
 
 
-class ModuleWatch:
-    """The module files on this host that differ from the driver's. `theirs` is the driver's `summary()`."""
+class _Guard:
+    """An import hook that finds nothing, but raises if this host's file of a module differs from the driver's."""
 
-    def __init__(self, theirs: bytes) -> None:
-        self._module_count = 0
-        self._differing: set[str] = set()
-        for path, checksum in msgpack.unpackb(zlib.decompress(theirs)):
-            with contextlib.suppress(OSError):  # importing a missing module raises its own error
-                if _checksum(path) != checksum:
-                    self._differing.add(os.fsdecode(path))
+    def __init__(self) -> None:
+        self.checksums: dict[str, int] = {}
 
-    def check(self) -> None:
-        """Warn if this process has imported one of them. Thread-safe."""
-        if not self._differing or self._module_count == len(sys.modules):
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
+        if name in self.checksums and (spec := PathFinder.find_spec(name, path)) is not None:
+            self.check(name, spec.origin)
+
+    def check(self, name: str, path: object) -> None:
+        if not (isinstance(path, str) and path.endswith(".py") and is_user_file(path) and os.path.isfile(path)):
             return
-        import inspect  # slow to import
-
-        self._module_count, host = len(sys.modules), os.uname().nodename
-        for module in sys.modules.copy().values():
-            path = inspect.getattr_static(module, "__file__", None)  # `getattr` would load a lazy module
-            if type(path) is str and path in self._differing:
-                warn(
-                    "program.different_module",
-                    f"{path} on {host} differs from the module that the program has imported, and tasks there use it. "
-                    'Update it, or send it with "py_modules"',
-                    key=host,
-                )
+        if _checksum(path) != self.checksums[name]:
+            raise RuntimeEnvError(  # not an ImportError, which a program may take for a missing option
+                f"{path} on the host {os.uname().nodename} differs from the module {name} that the program has "
+                'imported. Update it there, or send it with zmesh.init(runtime_env={"py_modules": [...]})'
+            )
 
 
-watch = functools.lru_cache(8)(ModuleWatch)
+_guard = _Guard()
+
+
+def require(theirs: bytes | None) -> None:
+    """In a worker on another host, allow only the versions in the driver's `summary`.
+
+    Raises:
+        RuntimeEnvError: This process has already imported another version.
+    """
+    _guard.checksums = msgpack.unpackb(theirs) if theirs else {}
+    if theirs and _guard not in sys.meta_path:
+        sys.meta_path.insert(0, _guard)
+    for name in _guard.checksums.keys() & sys.modules.keys():
+        _guard.check(name, getattr(sys.modules[name], "__file__", None))

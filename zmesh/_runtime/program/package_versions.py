@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgpack
 
-from zmesh._base.log import warn
 from zmesh._runtime.host import packages
+from zmesh.exceptions import RuntimeEnvError
 
 HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cause no further warnings
 # Every process imports these, and their versions do not affect the results of tasks.
@@ -104,16 +104,15 @@ def _provides(directory: str, distribution: packages.Distribution) -> bool:
 
 
 @contextlib.contextmanager
-def warning_if_imported() -> Iterator[None]:
-    """Warn if the block puts another version of a distribution on the import path after it has been imported."""
+def failing_if_imported() -> Iterator[None]:
+    """Raise RuntimeEnvError if the block puts another version of an imported distribution on the import path."""
     before = packages.installed()
     yield
     for name, new in packages.installed().items():
         old = before.get(name, new)
         if old.version != new.version and name not in _OF_ZMESH and packages.is_imported(old):
-            warn(
-                "runtime_env.already_imported",
-                f"tasks use {name} {old.version} instead of the runtime_env's {new.version}, because their node "
+            raise RuntimeEnvError(
+                f"tasks would use {name} {old.version} instead of the runtime_env's {new.version}, because their node "
                 "has already imported it. Start the node with `zmesh up`, or install that version for the program",
             )
 

@@ -1,14 +1,13 @@
 """Warns, once each, about state of the program that behaves differently in workers than a serial program expects."""
 
 import contextlib
-import operator
 import os
 import pickle
 import sys
 import types
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zmesh._base.log import warn
@@ -124,20 +123,3 @@ def _reached(code: types.CodeType, cls: type) -> set[str]:
             method = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
             todo += method.__code__.co_names if type(method) is types.FunctionType else ()
     return names
-
-
-def check_reloaded(definition: Any, reloaded: Iterable[str]) -> None:
-    """Warn if a remote function or class predates the reload of its module. IPython updates only plain functions."""
-    module, name = getattr(definition, "__module__", ""), getattr(definition, "__qualname__", "")
-    if module in reloaded:
-        try:
-            current = operator.attrgetter(f"{name}.__wrapped__")(sys.modules[module])
-        except (AttributeError, KeyError):
-            return
-        is_equal = getattr(current, "__code__", current) == getattr(definition, "__code__", definition)
-        if not is_equal and not hasattr(current, "__wrapped__"):
-            warn(
-                "program.reloaded",
-                f"{module} has been reloaded, but this `{name}` is still the old one. Run `from {module} import "
-                f"{name}` again, or call {module}.{name}",
-            )

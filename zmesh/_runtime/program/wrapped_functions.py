@@ -1,8 +1,7 @@
-"""Detects changes of the working directory, the environment and modules, by wrapping the functions that make them.
+"""Detects changes of the working directory, the environment, the umask, modules and loggers, by wrapping functions.
 
-Assignments to `os.environ` are detected because they call `putenv` or `unsetenv`. The alternatives to wrapping are
-slower: reading the working directory for each task would delay submission, and an audit hook would be called for many
-unrelated events. working_directory.py notices what C code does.
+Assignments to `os.environ` are detected because they call `putenv` or `unsetenv`. An audit hook would be slower, since
+it is called for many unrelated events. working_directory.py notices what C code does.
 """
 
 import functools
@@ -15,7 +14,8 @@ from typing import Any
 
 from zmesh._runtime.program import notebook, working_directory
 
-_FUNCTIONS = ((os, "chdir"), (os, "fchdir"), (os, "putenv"), (os, "unsetenv"), (importlib, "reload"))
+_FUNCTIONS = ((os, "chdir"), (os, "fchdir"), (os, "putenv"), (os, "unsetenv"), (os, "umask"), (importlib, "reload"))
+_LOGGER_METHODS = ("addHandler", "setLevel")
 
 after_chdir: list[Callable[[], None]] = []
 
@@ -42,9 +42,23 @@ def wrap(importers: Iterable[types.ModuleType] = ()) -> None:
                 _replaced.append((namespace, name, original))
 
 
+def wrap_loggers() -> None:
+    """Like `wrap`, for the methods that configure a logger. Without `logging`, there is none yet."""
+    if "logging" not in sys.modules:
+        return
+    cls = sys.modules["logging"].Logger
+    for name in _LOGGER_METHODS:
+        if not hasattr(original := vars(cls)[name], "_zmesh_original"):
+            setattr(cls, name, _wrapper_of(original, "logging"))
+
+
 def restore() -> None:
     """Undo `wrap`, except for functions that other code has replaced since."""
     working_directory.stop()
+    cls = getattr(sys.modules.get("logging"), "Logger", None)
+    for name in _LOGGER_METHODS:
+        if method := getattr(getattr(cls, name, None), "_zmesh_original", None):
+            setattr(cls, name, method)
     while _replaced:
         namespace, name, original = _replaced.pop()
         if getattr(wrapper := namespace.get(name), "_zmesh_original", None) is original:
@@ -57,11 +71,8 @@ def restore() -> None:
 def _wrapper_of(original: Callable[..., Any], module: str) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if is_chdir := original.__name__.endswith("chdir"):
-            working_directory.end_burst()
         result = original(*args, **kwargs)
-        if is_chdir:
-            working_directory.accept()
+        if original.__name__.endswith("chdir"):
             for callback in after_chdir:
                 callback()
         notebook.invalidate()

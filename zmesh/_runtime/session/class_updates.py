@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.values.updates import ClassUpdate
 
 ANY_VERSION = b""  # recorded in place of a digest
-_TOO_LARGE = "its variables are too large to check for each call. Store them with zmesh.put(), and use their refs"
+_TOO_LARGE = "its variables are too large to send with each call. Store them with zmesh.put(), and use their refs"
 
 
 class _Contained(ClassVersions):

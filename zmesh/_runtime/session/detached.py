@@ -26,13 +26,13 @@ from zmesh._core.effects import Send, Warn
 from zmesh._core.records import QUEUED, Actor, Entry, Handle, Inputs, Spec
 from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.shapes import group_of, host_of, without_environment
-from zmesh._options.limits import STREAMING
+from zmesh._options.limits import STREAMING, lasting_namespace
 from zmesh._runtime.host import rundir
 from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
-from zmesh._wire.constraints import NODE, OWNER_ENVIRONMENT, SPREAD, amounts_of
+from zmesh._wire.constraints import NODE, OWNER_ENVIRONMENT, SPREAD, amounts_of, for_other_nodes
 from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
 from zmesh._wire.messages import PENDING, STORED, Shape
 from zmesh._wire.messages.actors import NAME_FIND, Outlive
@@ -223,7 +223,7 @@ class Owner:
         warnings = []
         if created and key.startswith(DURABLE_MARK) and not is_restart:
             try:
-                replicated = request._replace(job_config=session.environments.job_config)
+                replicated = request._replace(job_config=for_other_nodes(session.environments.job_config))
                 records_of(session).add_actor(ref.binary(), replicated, deps, held)
             except MeshError as error:
                 warnings.append(f"the detached actor {name!r} cannot move to another node if its own stops: {error}")
@@ -296,7 +296,10 @@ class Detached:
         """If the named actor or group is moving to another node, wait for the move to finish and return True."""
         # Skip internal namespaces: libraries poll for their per-host actors, and those lookups should not wait.
         is_internal = namespace.startswith("_") or namespace == "serve"
-        return self.is_in_mesh and not is_internal and records_of(self._session).await_name((namespace, name))
+        is_own = lasting_namespace(namespace) != namespace  # it has no detached actors
+        return (
+            self.is_in_mesh and not (is_internal or is_own) and records_of(self._session).await_name((namespace, name))
+        )
 
     def create(
         self,

@@ -140,7 +140,7 @@ class Environments:
 
         packed = dict(runtime_env)
         excludes = packed.pop("excludes", ())
-        if "env_vars" in packed and ray_mode.has_semantics():
+        if "env_vars" in packed:
             packed["env_vars"] = envs.expand(packed["env_vars"])
         if "working_dir" in packed:
             packed["working_dir"] = self._package(packed["working_dir"], excludes, module=False)
@@ -216,7 +216,7 @@ class Environments:
         with _packing:
             root = program_root()
             versions = (self._session.job, package_versions.summary())
-            options = {"modules": outdated_modules.summary(root), "versions": versions}
+            options = {"modules": outdated_modules.summary(change_detection.user_modules(), root), "versions": versions}
             return options | self._files().options(root, self.share, are_needed=self._session.core.others_lack_files)
 
     def package_for_detached(self, description: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,8 +7,8 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._base.digest import blake2b
 from zmesh._core.records import Siblings
-from zmesh._runtime.program import preload, surprises
-from zmesh._runtime.values import change_detection, main_module, module_constants, serialization
+from zmesh._runtime.program import preload
+from zmesh._runtime.values import change_detection, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 
 VARIANTS_MAX = 16  # the number of option sets for which a copy of the remote function is cached
@@ -71,8 +71,6 @@ class FunctionCache:
         blob, captured.refs = serialization.dumps_function((function, retry_classes), name, captured)
         # An actor definition is a tuple that holds its class and a description.
         parts = function if isinstance(function, tuple) else (function,)
-        if not main_module.is_worker():
-            _warn_of_surprises(parts[0], captured, context[1])
         modules = preload.heavy_modules((*parts, *captured.used.values()))
         self.name = self.name or name
         pickled = PickledFunction(
@@ -86,16 +84,6 @@ class FunctionCache:
         )
         self._latest = None if captured.refs or len(blob) > CACHED_BYTES_MAX else pickled
         return pickled
-
-
-def _warn_of_surprises(function: Any, captured: CapturedGlobals, edited: dict[str, int]) -> None:
-    module_constants.check(function)
-    surprises.check_reloaded(function, edited)
-    # Watch the constants that the function names, so that a later assignment is noticed too.
-    names = getattr(getattr(function, "__code__", None), "co_names", ())
-    for module in change_detection.user_modules():
-        if any(value is module for value in captured.used.values()):
-            captured.add_globals(vars(module), module_constants.literals_of(module).keys() & names)
 
 
 def _variant_key(options: object, given: dict[str, Any]) -> Hashable:

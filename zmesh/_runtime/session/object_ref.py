@@ -37,9 +37,8 @@ class ObjectRef(Generic[T]):
 
     The object is freed when no process holds a ref to it. Arrays returned by `get` keep the object's memory alive.
 
-    In an asyncio event loop, `await ref` returns the value. If the wait is cancelled, for example by
-    `asyncio.wait_for`, the task is cancelled too, unless something else is waiting for the ref or the ref was passed
-    on. `asyncio.shield` and `init(ray_semantics=True)` prevent the task from being cancelled.
+    In an asyncio event loop, `await ref` returns the value. Cancelling the wait, as `asyncio.wait_for` does, leaves
+    the task running; `zmesh.cancel` stops it.
 
     Example:
         >>> double = zmesh.remote(lambda x: 2 * x)
@@ -106,7 +105,7 @@ class ObjectRef(Generic[T]):
         return asyncio.wrap_future(self.future())
 
     def __await__(self) -> Generator[Any, None, T]:
-        """Wait for the value in an asyncio event loop. See the class for the effect of cancellation."""
+        """Wait for the value in an asyncio event loop."""
         import asyncio
 
         try:
@@ -171,9 +170,9 @@ class ObjectRefGenerator:
     Both `for` and `async for` are supported. A value can be read as soon as it is yielded, before the task finishes. If
     the task raises an exception, `get` raises it for the next ref, and the stream ends.
 
-    When this object is deleted, unconsumed values are freed and GeneratorExit is raised in the task at its next
-    `yield`; with `init(ray_semantics=True)`, a task without backpressure runs to its end. An ObjectRefGenerator is not
-    thread-safe, and pickling it raises TypeError.
+    When this object is deleted, unconsumed values are freed. The task runs to its end, unless it has
+    backpressure: then GeneratorExit is raised at its next `yield`. An ObjectRefGenerator is not thread-safe, and
+    pickling it raises TypeError.
 
     Example:
         >>> @zmesh.remote

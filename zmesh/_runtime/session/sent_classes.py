@@ -134,7 +134,7 @@ class SentClasses:
         return single.has_changed or (first.has_changed and single.is_large)
 
     def check_all(self, skipped: Container[type[Any]]) -> tuple[dict[type[Any], bytes], list[type[Any]]]:
-        """Return the digests of the classes that have had several versions, and the classes too large to check."""
+        """Return the digests of the classes that have had several versions, and the large ones that may have."""
         changed, large = {}, []
         for first in self._all.copy():
             self._check_if_small(first)
@@ -144,7 +144,9 @@ class SentClasses:
                     if single is not first:
                         self._check_if_small(single)
                     if single.is_large:
-                        large.append(cls)
+                        is_unchanged = first.digest and self.digest(first) and not first.has_changed
+                        if not is_unchanged:
+                            large.append(cls)
                     elif single.has_changed:
                         changed[cls] = single.digest or b""
         return changed, large

@@ -19,7 +19,7 @@ from zmesh._core.roles.client import ClientCore
 from zmesh._options.limits import DEFAULT_NAMESPACE
 from zmesh._runtime.host.interrupts import DEFERRED, run_deferred
 from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
-from zmesh._runtime.program import ray_mode, working_directory
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
 from zmesh._runtime.session import active
@@ -32,6 +32,7 @@ from zmesh._runtime.session.tasks import Tasks
 from zmesh._runtime.session.values import Values
 from zmesh._runtime.session.wait_loops import rest_of
 from zmesh._runtime.store.wait_for_space import retry_while_full
+from zmesh._runtime.values import snapshots
 from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.values.task_errors import describe_error
@@ -98,6 +99,8 @@ class Session:
         self._timed_out_waits: dict[int, list[float]] = {}
         self.unseen = UnhandledErrorReport(lambda text: _log.error("%s", text))
         self.has_ray_semantics = core.unschedulable.stays_pending = core.groups.stays_pending = ray_mode.has_semantics
+        counter = core.references.seqs  # its repr is the only way to read it without advancing it
+        self._next_call = lambda: int(repr(counter).removeprefix("count(").removesuffix(")"))
         self.values: Values = Values(self)
         self.environments: Environments = Environments(self, began or {}, remote_workers=remote_workers)
         self.tasks: Tasks = Tasks(self)
@@ -214,8 +217,6 @@ class Session:
         # A timeout of 0 sets no deadline for transfers: objects that are already ready on other hosts are still copied
         # to this host, however long that takes.
         deadline = monotonic() + timeout if timeout else None
-        if working_directory.has_unchecked_calls:
-            working_directory.end_burst()
         pending = [entry for entry in entries if entry.status == PENDING]
         if len(pending) == 1 and len(entries) == 1 and timeout is None:
             self._wait_one(pending[0])
@@ -331,7 +332,7 @@ class Session:
                     unlisten(entry, waiter)
 
     def wait_for(self, waiter: Waiter, deadline: float | None, prepare: Callable[[], None] | None = None) -> bool:
-        """Like `Reactor.wait`. In a driver, Ctrl-C also cancels all unfinished tasks."""
+        """Like `Reactor.wait`. The wait counts for the detection of stalls."""
         stalls, thread = self.core.stalls, get_ident()
         wait_times = stalls.waits[waiter] = self._timed_out_waits.pop(thread, [])
         try:
@@ -342,10 +343,6 @@ class Session:
             if not satisfied:
                 self._timed_out_waits[thread] = wait_times
             return satisfied
-        except KeyboardInterrupt:
-            if not self._task_thread:
-                self.cancel_all()
-            raise
         finally:
             stalls.waits.pop(waiter, None)
             self.output.end_line()
@@ -411,20 +408,12 @@ class Session:
                 self.core.tasks.withdraw(call, now)
 
     def abandon(self, entry: Entry) -> None:
-        """Cancel an object's task after an `await` was cancelled, if this process owns it and nothing else needs it."""
-        tasks = self.core.tasks
-        task = tasks.producer_of(entry)
-        if task is None or self.closed or self.has_ray_semantics():
-            return
-        with self.reactor.turn() as now:
-            needed = any(is_awaited(output) or tasks.is_passed_on(output) for output in (task, *(task.outputs or ())))
-            if not needed and not task.cancelled:
-                self.core.unresolved.cancel(task, now)
-
-    def cancel_all(self) -> None:
-        """Cancel all unfinished tasks that this process has submitted. Does not block."""
-        with self.reactor.turn() as now:
-            self.core.unresolved.cancel_all(now)
+        """After an `await` was cancelled, cancel a call of one of zmesh's own actors. Those of the user go on."""
+        task = self.core.tasks.producer_of(entry)
+        if task is not None and task.spec.options.get("internal") and not (self.closed or task.cancelled):
+            with self.reactor.turn() as now:
+                if not (is_awaited(entry) or self.core.tasks.is_passed_on(entry)):
+                    self.core.unresolved.cancel(task, now)
 
     def status(
         self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False, packages: bool = False
@@ -587,6 +576,7 @@ def set_current(session: Session | None) -> None:
     """Set the session of this process."""
     global inherited
     active.session, inherited = session, None
+    snapshots.begin_session(int if session is None else session._next_call)
 
 
 def unset_current(session: Session) -> None:

@@ -125,9 +125,9 @@ class Streams:
     def abandon(self, task: Task, taken: int) -> None:
         """Release a stream whose ObjectRefGenerator was deleted. Called by a finalizer, so it takes no lock.
 
-        The remote generator is closed. With `ray_semantics`, it runs to completion instead, unless it has backpressure.
+        The remote generator runs to completion, unless it has backpressure. Then it is closed.
         """
-        keeps_running = self._session.has_ray_semantics() and not task.spec.options.get("backpressure")
+        keeps_running = not task.spec.options.get("backpressure")
 
         def discard() -> None:
             if task.status != PENDING or not keeps_running:

@@ -6,7 +6,10 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from zmesh._core import effects as fx
+from zmesh._core.output.lines import RECORD
 from zmesh._core.records import Entry
+from zmesh._runtime.program.state import expects_log_records
+from zmesh._runtime.values.main_module import is_worker
 from zmesh._wire.messages import INLINE, PENDING
 from zmesh.exceptions import MeshError
 
@@ -22,14 +25,18 @@ class TaskOutput:
     """The output of the tasks of one session. Thread-safe.
 
     Args:
-        wanted: whether to print the output. If False, it is dropped.
+        wanted: whether to print the output. If False, it is dropped, except for log records.
     """
 
     def __init__(self, session: "SessionInterface", *, wanted: bool) -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
-        self._enabled = wanted
+        self._prints = wanted
         self._lazy_printer: Printer | None = None
+
+    @property
+    def _enabled(self) -> bool:
+        return self._prints or self._lazy_printer is not None or (not is_worker() and expects_log_records())
 
     @property
     def _printer(self) -> "Printer":
@@ -42,10 +49,14 @@ class TaskOutput:
 
     def show(self, effect: fx.Show) -> None:
         """Queue a chunk of task output for printing. The caller must hold the reactor's lock."""
-        if not self._enabled:
-            self._core.output.shown(effect)
-        else:
+        if not self._prints:
+            effect = fx.Show(
+                effect.stream, [text for text in effect.texts if text[0] == RECORD], effect.node, effect.worker
+            )
+        if self._prints or effect.texts:
             self._printer.put(effect)
+        else:
+            self._core.output.shown(effect)
 
     def _shown(self, effect: fx.Show) -> None:
         with contextlib.suppress(MeshError), self._reactor.turn():  # this session may have ended

@@ -23,6 +23,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
+from zmesh._runtime.values.snapshots import check_result, postponed
 from zmesh._runtime.values.state import THREAD, ClassVersions
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
@@ -363,6 +364,8 @@ class Values:
 
     def read(self, entry: Entry) -> Any:
         """Return the value of a ready object, or raise its error. The caller may safely mutate the value."""
+        if postponed:
+            self._check_variables(entry)
         if self.classes.has_received and not THREAD.updates and (updates := self.classes.attached(entry)):
             return self.read_updated(updates, self.read, entry)
         status = entry.status
@@ -381,6 +384,8 @@ class Values:
 
     def read_only(self, entry: Entry) -> Any:
         """Like `read`, but the arrays in the value are read-only."""
+        if postponed:
+            self._check_variables(entry)
         if self.classes.has_received and not THREAD.updates and (updates := self.classes.attached(entry)):
             return self.read_updated(updates, self.read_only, entry)
         if entry.status not in (INLINE, STORED):
@@ -388,6 +393,11 @@ class Values:
         if entry.share is None or entry.share.oid is None:
             return self._open(entry, read_only=True)
         return self._borrowed(entry, lambda: self._open(entry, read_only=True))
+
+    def _check_variables(self, entry: Entry) -> None:
+        oid = entry.share and entry.share.oid
+        if not oid or oid.startswith(self._core.me):  # the numbers of other processes' calls mean nothing here
+            check_result(entry.seq)
 
     def read_updated(self, updates: Mapping[str, Any], read: Callable[[Any], Any], source: Any) -> Any:
         """Return `read(source)`, with class updates applied to the value and attached to the refs in it."""

@@ -22,12 +22,12 @@ from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
 from zmesh._base.pickling import CachedFunction, Call, LimitedFile
-from zmesh._base.user_modules import is_user_module
+from zmesh._base.user_modules import is_user_module, is_zmesh_module
+from zmesh._runtime.host.interrupts import is_from_handler
 from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
     classes,
     definitions,
-    identity_checks,
     importability,
     main_module,
     merging,
@@ -41,6 +41,7 @@ from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
 from zmesh._runtime.values.errors import reduce_error
 from zmesh._runtime.values.importability import is_bound
+from zmesh._runtime.values.snapshots import is_constant
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CAPSULES_MAX, PROCESS, THREAD, Capsule
 from zmesh._runtime.values.state import Pool as Pool
 
@@ -248,9 +249,11 @@ class _Pickler:
         reduced = self._cloudpickle(value)
         if reduced is NotImplemented or len(reduced) != 6:  # not by value
             return reduced
-        of_module = modules.reduce_wrapped(value, self._captured)
-        if of_module is not None:
-            return of_module
+        # A file refers to a module's code by name, so that it opens after the module or Python has been updated.
+        by_name = modules.reduce_by_name(value)
+        is_stored = self._reducer is not None
+        if by_name and (is_stored or is_zmesh_module(value.__module__) or _has_unpicklable_closure(value)):
+            return by_name
         if isinstance(value, type):
             reduced = self._reduce_class(value, reduced)
         else:
@@ -286,8 +289,11 @@ class _Pickler:
             names = tuple(name for name in names if (name, table.get(name)) not in THREAD.omitted)
         self._functions.add(function)
         used = slots["__globals__"] = {name: namespace[name] for name in names if name in namespace}
+        if self._reducer is None and modules.is_importable(namespace):
+            own = _unpicklable(used)
+            used |= {name: modules.own_value(namespace["__name__"], name) for name in own}
+            names = tuple(name for name in names if name not in own)
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
-        identity_checks.record(function)
         if self._pool is not None and THREAD.is_initializer:
             self._pool.used_by_initializer.update(used)
         elif self._reducer is None and PROCESS.main is None and (shared := surprises.shared_generators(function, used)):
@@ -326,8 +332,10 @@ class _Pickler:
         recipe = classes.recipe_of(cls, arguments, body)
         if THREAD.sends_annotations:
             recipe.attributes.update(_evaluated_fields(cls))
+        own = _unpicklable(recipe.attributes) if self._reducer is None and _is_wrapped_in_module(cls) else []
+        recipe.attributes.update({name: modules.own_value(cls.__module__, name, cls.__qualname__) for name in own})
         if self._captured is not None:
-            self._captured.add_class(cls)
+            self._captured.add_class(cls, own)
         attributes, registered = recipe.attributes, registrations.registrations_of(cls)
         table = PROCESS.class_tables.get(cls)
         if table is not None and THREAD.omitted:
@@ -377,6 +385,35 @@ def _left_out(index: int) -> Any:
 def _after(first: Any, value: Any) -> Call:
     """Wrap `value` so that the receiver unpickles `first` before it. The unpickled result is just `value`."""
     return Call(operator.getitem, (first, value), 1)
+
+
+def _unpicklable(variables: Mapping[str, Any]) -> list[str]:
+    """Return the names of the variables that cannot be pickled. One that refers back to its user is tried only once."""
+    names = []
+    for name, value in variables.items():
+        if not is_constant(value) and id(value) not in THREAD.probed:
+            with THREAD.using(probed=(*THREAD.probed, id(value))):
+                error = failure_of(value)
+            if error is not None and (isinstance(error, MemoryError) or is_from_handler(error)):
+                raise error
+            if error is not None:
+                names.append(name)
+    return names
+
+
+def _has_unpicklable_closure(definition: Any) -> bool:
+    """Return whether a function has a default or a closure that cannot be pickled, such as a decorator's lock."""
+    if type(definition) is not types.FunctionType:
+        return False
+    cells = [cell for cell in definition.__closure__ or () if cell != types.CellType()]
+    parts = [*(cell.cell_contents for cell in cells), definition.__defaults__, definition.__kwdefaults__]
+    return bool(_unpicklable({str(index): part for index, part in enumerate(parts)}))
+
+
+def _is_wrapped_in_module(cls: type[Any]) -> bool:
+    """Return whether a class, or the one of which it is a received copy, is a decorated class of a module."""
+    module = sys.modules.get(cls.__module__)
+    return module is not None and modules.is_importable(vars(module)) and cls.__qualname__ in vars(module)
 
 
 def _is_always_importable(definition: Any, name: str) -> bool:

@@ -102,8 +102,8 @@ class CapturedGlobals:
         if vars(function) or function.__name__ in names:
             self._watch(vars(function).values, [f"{function.__qualname__}.{name}" for name in vars(function)])
 
-    def add_class(self, cls: type[Any]) -> None:
-        """Track a class that is pickled by value."""
+    def add_class(self, cls: type[Any], unsent: Collection[str] = ()) -> None:
+        """Track a class that is pickled by value, except for the contents of its `unsent` attributes."""
         self.classes.append(cls)
         self._watch(vars(cls).values)
         if isinstance(cls, abc.ABCMeta):
@@ -114,7 +114,7 @@ class CapturedGlobals:
                 self.add_globals(vars(member), own)
         for name, value in vars(cls).items():
             # Skip the attributes that Python or a library has set.
-            if not (name[0] == name[-1] == "_" or name == "_abc_impl"):
+            if not (name[0] == name[-1] == "_" or name == "_abc_impl" or name in unsent):
                 self.add_value(f"{cls.__qualname__}.{name}", value)
 
     def add_module(self, module: types.ModuleType) -> None:
@@ -169,6 +169,12 @@ class CapturedGlobals:
             # Nothing is watched, so the pickle stays valid until `_cell` expires, for example when a notebook cell
             # starts.
             self.since = self._cell
+
+    def check_missed(self) -> None:
+        """Raise SerializationError if a variable has changed while its comparisons were postponed."""
+        for snapshot in self._snapshots:
+            if snapshot.missed is not None:
+                raise snapshot.missed.error()
 
     def is_stale(self) -> bool:
         """Like `outdated`, but fast for a function that uses no variables."""

@@ -49,30 +49,6 @@ def assigned_names(code: types.CodeType) -> list[str]:
     return [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "STORE_GLOBAL"]
 
 
-@functools.lru_cache(CODES_MAX)
-def identity_operands(code: types.CodeType) -> tuple[tuple[str, ...], ...]:
-    """Return the dotted names that a code object compares with `is`. Each starts with a global, `self` or `cls`."""
-    import dis
-
-    inner = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
-    operands = [name for nested in inner for name in identity_operands(nested)]
-    stack: list[tuple[str, ...]] = []  # the names that the latest instructions have loaded; "" is any other local
-    for instruction in dis.get_instructions(code) if dis.opmap["IS_OP"] in code.co_code[::2] else ():
-        operation, argument = instruction.opname, instruction.argval
-        if operation == "LOAD_GLOBAL":
-            stack.append((argument,))
-        elif "LOAD_FAST" in operation or operation == "LOAD_DEREF":
-            names = argument if type(argument) is tuple else (argument,)  # Python 3.13 merges pairs of instructions
-            stack += [(name if name in ("self", "cls") else "",) for name in names]
-        elif operation == "LOAD_ATTR" and stack:
-            stack[-1] += (argument,)
-        elif operation != "EXTENDED_ARG":
-            if operation == "IS_OP":
-                operands += [name for name in stack[-2:] if name[0]]
-            stack.clear()
-    return tuple(operands)
-
-
 def lists_subclasses(code: types.CodeType) -> bool:
     """Return whether a code object uses `__subclasses__`."""
     return _mentions(code, "__subclasses__")

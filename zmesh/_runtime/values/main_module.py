@@ -5,9 +5,6 @@ their names. Libraries that look up definitions by name, such as pickle, joblib 
 tasks as they do in the script.
 """
 
-import importlib
-import importlib.machinery
-import sys
 import types
 from collections.abc import Callable
 from typing import Any
@@ -61,24 +58,3 @@ def adopt(definition: Any, define: Callable[[str, Any], None]) -> None:
         if type(member) is types.FunctionType and "__file__" in member.__globals__:
             # `inspect` needs `__main__.__file__` to find the source code of classes.
             PROCESS.main.__file__ = member.__globals__["__file__"]
-
-
-def settle(module: str, settings: dict[str, Any]) -> None:
-    """Import a module and, in a worker, apply the driver's assignments to its globals. Thread-safe.
-
-    Args:
-        settings: the driver's scalar globals, by name. A value is assigned only if the driver has changed it since the
-            last call. The other globals are left alone, because the module's own code may have reassigned them in this
-            worker, for example to store an open connection.
-    """
-    is_new = module not in sys.modules
-    namespace = vars(importlib.import_module(module))
-    if PROCESS.main is None:
-        return
-    known = PROCESS.driver_globals.setdefault(module, {})
-    if is_new:
-        known |= {name: value for name, value in namespace.items() if type(value) in PLAIN}
-    for name, value in settings.items():
-        before = known.setdefault(name, namespace.get(name))
-        if type(before) is not type(value) or before != value:
-            known[name] = namespace[name] = value

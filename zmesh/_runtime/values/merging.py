@@ -12,18 +12,18 @@ import pickle
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeVar
 
-from zmesh._base.log import warn
 from zmesh._core.objects.variables import Variable, Version
 from zmesh._runtime.values import classes, definitions, main_module, versions
 from zmesh._runtime.values.snapshots import is_constant
 from zmesh._runtime.values.state import PROCESS, THREAD, Definitions
 from zmesh._runtime.values.updates import ClassUpdate
 from zmesh._runtime.values.versions import UNDEFINED, Manifest, Scope
+from zmesh.exceptions import SerializationError
 
 T = TypeVar("T")
 _DISCARDED = (
-    "the script has modified `%s` in place after a task or actor changed its own copy. Later calls get the script's "
-    "copy, without those changes. Use two variables if you need both, for example to avoid repeated random numbers"
+    "the script has modified `%s` in place after a task or actor changed its own copy, so one of the changes would be "
+    "lost. Assign a new object to replace that copy, or use two variables"
 )
 
 
@@ -47,7 +47,7 @@ def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *ar
         for update, cls in {updates.get(PROCESS.by_value_classes[cls]): cls for cls in reversed(loaded)}.items():
             problem = update and (update.problem or _apply(update, value, loaded))
             if problem:
-                warn("program.stored_class", f"a stored {cls.__name__} may use old script variables, because {problem}")
+                raise SerializationError(f"a stored {cls.__name__} would use old script variables, because {problem}")
     return value
 
 
@@ -125,7 +125,7 @@ class _Merge:
         variable = _refresh(ours, name) if has_run else variable
         yields = variable.yields_to(offered, PROCESS.depth, self._actor, self._is_same_call, has_run)
         if offered.discards(variable.version) or variable.version.discards(offered):
-            warn("program.discarded_change", _DISCARDED % name)
+            raise SerializationError(_DISCARDED % name, name)
         return yields
 
     def _reconcile(self, ours: Scope, theirs: Scope, name: str, takes_code: bool) -> None:

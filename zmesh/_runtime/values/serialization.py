@@ -118,10 +118,6 @@ def pack(
     stack.append(refs)
     try:
         chunks = _dump(value, refs, pickle_buffers, known=known, found=found)
-        if PROCESS.compared_names:
-            from zmesh._runtime.values import identity_checks
-
-            identity_checks.check(value)
         if not pickle_buffers:
             return Packed(chunks, [], refs, sum(map(len, chunks)))
         buffers = list(map(pickle.PickleBuffer.raw, pickle_buffers))

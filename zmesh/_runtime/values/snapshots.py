@@ -11,15 +11,16 @@ import math
 import pickle
 import sys
 import types
-import weakref
 import zlib
+from collections.abc import Callable
 from enum import Enum
 from time import perf_counter
 from typing import Any
 
 from zmesh._base import pickling
-from zmesh._base.log import warn
 from zmesh._runtime.values import main_module, reducers
+from zmesh._runtime.values.state import PROCESS
+from zmesh.exceptions import SerializationError
 
 CHEAP_S = 0.00025  # a value is checked before every call if comparing it takes less than this
 BUDGET_S = 1.0  # the total time that a burst of remote calls may spend comparing a value slower than CHEAP_S
@@ -82,20 +83,78 @@ def _wrapped_by(handle: Any) -> Any:
     return attributes.get("__wrapped__")
 
 
+class Postponement:
+    """A period in which calls were submitted without comparing one variable.
+
+    Attributes:
+        first, last: The sequence numbers of those calls. `last` is set if the variable turns out to have changed.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.first = PROCESS.next_call()
+        self.last: int | None = None
+
+    def error(self) -> SerializationError:
+        """Return the error for a call of this period."""
+        return SerializationError(
+            f"`{self.name}` was changed in place, but is too large to compare before every call, so the latest calls "
+            "may have got its old value. Assign a new object instead, or store it with zmesh.put() and pass the ref",
+            self.name,
+        )
+
+
+# The periods that still need a comparison, and those in which a variable has changed. Usually there are none.
+# A snapshot that has used up its budget is also listed under itself, until the next result is read.
+postponed: "dict[Postponement | Snapshot, Snapshot | None]" = {}
+
+
+def begin_session(numbers: Callable[[], int]) -> None:
+    """Forget the calls of an earlier session."""
+    PROCESS.next_call = numbers
+    postponed.clear()
+
+
+def check_result(seq: int | None) -> None:
+    """Make the postponed comparisons, before the result of the call with this number is used.
+
+    Args:
+        seq: None stands for any call that has been waiting for a comparison.
+
+    Raises:
+        SerializationError: The call may have got an old value, or depends on one that has.
+    """
+    for period, snapshot in list(postponed.items()):
+        if isinstance(period, Snapshot):
+            postponed.pop(period, None)
+            period.is_due = True
+            continue
+        if snapshot is not None:
+            snapshot.catch_up(period)
+        elif seq is None:
+            continue
+        if period.last is not None and (seq is None or period.first <= seq < period.last):
+            raise period.error()
+
+
 class Snapshot:
     """A pickled copy of a value, used to detect later mutation. Thread-safe; runs user code.
 
     Args:
-        name: the variable's name in the script, used in the warning about a missed change.
+        name: the variable's name in the script.
+
+    Attributes:
+        is_due: Whether results were read since the last comparison. Programs often change values at that point.
+        missed: The period in which the value has changed unnoticed, if any.
     """
 
     def __init__(self, name: str, value: Any) -> None:
         self.name = name
         self.value = value
         self._budget_s = BUDGET_S
-        self._skipped: weakref.finalize[Any, Snapshot] | None = (
-            None  # makes a skipped comparison, at exit at the latest
-        )
+        self._period: Postponement | None = None
+        self.is_due = False
+        self.missed: Postponement | None = None
         started_at = perf_counter()
         self._record = record_of(value, sys.maxsize)
         self._compared_at = perf_counter()
@@ -108,7 +167,11 @@ class Snapshot:
         self._budget_s = math.inf
 
     def changed(self, exactly: bool = False) -> bool:
-        """Return whether the value has changed. If comparing has become too expensive, return False."""
+        """Return whether the value has changed. If comparing has become too expensive, postpone it and return False.
+
+        Raises:
+            SerializationError: It has changed, and earlier comparisons were postponed.
+        """
         if self._plain is not None:
             try:
                 return pickle.dumps(self.value, 5) != self._plain
@@ -118,37 +181,49 @@ class Snapshot:
             return self.differs()
         started_at = perf_counter()
         refilled = self._budget_s + BUDGET_SHARE * (started_at - self._compared_at)
-        if refilled <= 0:
-            self._skipped = self._skipped or weakref.finalize(self, _compare_late, self.name, self.value, self._record)
+        if refilled <= 0 and not self.is_due:
+            if self._period is None:
+                self._period = period = Postponement(self.name)
+                postponed[period] = self
             return False
         differs = self.differs()
         self._compared_at = perf_counter()
         elapsed_s = self._compared_at - started_at
         self._cost_s = min(self._cost_s, elapsed_s)
         if self._budget_s != math.inf:
-            self._budget_s = min(refilled, BUDGET_S) - elapsed_s
+            self._budget_s = max(min(refilled, BUDGET_S) - elapsed_s, -elapsed_s)
+        if differs:
+            self.compare_always()  # so that the answer stays the same
+        elif self._budget_s <= 0:
+            postponed[self] = self
         return differs
 
     def differs(self) -> bool:
         """Return whether the value has changed, ignoring the time limit. An unpicklable value counts as changed."""
-        skipped, self._skipped = self._skipped, None
-        differs = skipped() if skipped else None
-        return _differs(self.value, self._record) if differs is None else bool(differs)
+        period, self.is_due = self._period, False
+        if period is None:
+            return self.missed is not None or _differs(self.value, self._record)
+        if self.catch_up(period):
+            raise period.error()
+        self.is_due = False
+        return False
+
+    def catch_up(self, period: Postponement) -> bool:
+        """Make the comparison that ends a period, and return whether the value has changed."""
+        self._period, self.is_due = None, True
+        if not _differs(self.value, self._record):
+            if period.last is None:
+                postponed.pop(period, None)
+            return False
+        self.compare_always()
+        period.last, self.missed = PROCESS.next_call(), period
+        postponed[period] = None
+        return True
 
 
 def _differs(value: Any, before: "Record | None") -> bool:
     now = None if before is None else record_of(value, before.size)
     return before is None or now is None or now.parts != before.parts
-
-
-def _compare_late(name: str, value: Any, before: "Record | None") -> bool:
-    if differs := _differs(value, before):
-        warn(
-            "program.large_variable",
-            f"`{name}` was changed in place, but is too large to check before every call, so the latest tasks may "
-            "have got its old value. Store it with zmesh.put() and pass the ref as an argument",
-        )
-    return differs
 
 
 class Record:

@@ -32,13 +32,11 @@ class Pool:
         initialized: The globals that the pool's initializer assigns, as (id() of the namespace, name) pairs. If such a
             global cannot be pickled, it is not sent, because each worker has its own value.
         used_by_initializer: The names of the script's globals that the initializer refers to.
-        unsent: The (module, name) of each variable that the workers cannot inherit.
     """
 
     def __init__(self) -> None:
         self.initialized: set[tuple[int, str]] = set()
         self.used_by_initializer: set[str] = set()
-        self.unsent: set[tuple[str, str]] = set()
 
 
 class Capsule(NamedTuple):
@@ -72,8 +70,7 @@ class Definitions:
 
     Attributes:
         is_private: The definitions belong to one remote function or trial, and share nothing with earlier pickles.
-        steps: The calls that `install` repeats. They bind names in `__main__`, and set the globals of modules and of
-            pool workers.
+        steps: The calls that `install` repeats. They bind names in `__main__`, and set the globals of pool workers.
         names: The names that private definitions have in `__main__`.
         classes: The attributes of each class, saved so that `install` can restore them when it switches back to these
             definitions.
@@ -137,10 +134,6 @@ class ProcessState:
         self.sentinel_modules: dict[tuple[int, bool], str] = {}  # the flag marks attributes of classes
         self.searched_for_sentinels = {"__main__", "__mp_main__"}
 
-        # identity_checks.py
-        self.compared_names: dict[str, str] = {}  # {variable: a function that compares it with `is`}
-        self.reported_names: set[str] = set()
-
         # by_value.py
         # Cached pickles, by the id() of the function or class and the destination pool.
         self.capsules: dict[tuple[int, Pool | None], Capsule] = {}
@@ -158,6 +151,9 @@ class ProcessState:
         self.reimport_counts: dict[str, int] = {}
         # The latest version received for each edited module, so that a worker reloads the module once per version.
         self.module_versions: dict[str, int] = {}
+
+        # snapshots.py
+        self.next_call: Callable[[], int] = int  # returns the sequence number of the session's next call
 
         # classes.py
         self.class_by_identity: WeakValueDictionary[str, type[Any]] = WeakValueDictionary()
@@ -188,8 +184,6 @@ class ProcessState:
 
         # main_module.py and spawn.py
         self.main: ModuleType | None = None  # None in a driver, which keeps its own `__main__`
-        # The driver's last known scalar globals, by module and name.
-        self.driver_globals: dict[str, dict[str, Any]] = {}
 
         # pool_globals.py
         self.is_pool_worker = False
@@ -213,6 +207,7 @@ class ThreadState(threading.local):
         self.pool: Pool | None = None  # the pool for which this thread is pickling; see `for_pool`
         self.is_initializer = False
         self.sends_annotations = False  # see `sending_annotations`
+        self.probed: tuple[int, ...] = ()  # the id() of each value that this thread is trying to pickle
         self.left_out: list[Any] = []  # the functions and classes that `split` left out of a pickle; see `join`
 
         # definitions.py

@@ -12,7 +12,7 @@ class ClassUpdate:
     """A pickle of some classes as they are now.
 
     Attributes:
-        problem: Why there is no pickle. It is logged if one of the classes is needed.
+        problem: Why there is no pickle. It is raised if one of the classes is needed.
         parts: The pickle, followed by its buffers.
         refs: The refs in the pickle, which the update keeps alive.
         digest: Equal updates have equal digests. The versions in the pickle cover its buffers.

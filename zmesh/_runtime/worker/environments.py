@@ -15,6 +15,7 @@ from time import monotonic, tzset
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.files import aws
 from zmesh._options import environments as envs
 from zmesh._options import job_directories
 from zmesh._runtime.files.worker import WorkerFiles, preload
@@ -31,11 +32,9 @@ RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for
 
 def prepare_for_other_hosts() -> None:
     """In a fork server, do once what each worker of another host's program would otherwise repeat at its start."""
-    from zmesh._options.variables import describes_host
     from zmesh._runtime.host import packages
 
     preload()
-    describes_host("")  # compiles a pattern
     packages.installed()
 
 
@@ -73,10 +72,6 @@ class Environment:
         self._apply_config()
         shared.dismiss_errors(is_over=True)  # those of checking the import path
         self.files.join(config, job_id)
-        self._ignore_set_variables()
-
-    def _ignore_set_variables(self) -> None:
-        self.files.ignore_variables([*self._config.get("environment", ()), *self.variables])
 
     def follow(self, config: dict[str, Any] | None) -> None:
         """Apply the directory, import path and settings that the driver had when it registered a function.
@@ -90,9 +85,8 @@ class Environment:
 
     def _apply_config(self) -> None:
         job_directories.hold(os.fsdecode(self._config["cwd"]))
-        self.program.take_over(self._config)
+        self.program.take_over(self._job_config | self._config)
         _set_variables(self.variables)
-        self._ignore_set_variables()
         sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._path_prefix, *sys.path])))
         self.restore_directory()
 
@@ -164,10 +158,9 @@ class Environment:
         if "py_modules" in description:
             effective["py_modules"] = packages["working_dir" in description :][: len(description["py_modules"])]
         _set_variables(variables)
-        with package_versions.warning_if_imported() if installed else contextlib.nullcontext():
+        with package_versions.failing_if_imported() if installed else contextlib.nullcontext():
             self._path_prefix = extend_path([*packages, *envs.python_path(variables)], installed)
         self.variables, self.here = variables, effective
-        self._ignore_set_variables()
         if "worker_process_setup_hook" in description:
             try:
                 envs.load_hook(description["worker_process_setup_hook"])()
@@ -206,6 +199,7 @@ def _shared_links(description: Mapping[str, Any]) -> dict[str, str]:
 
 def _set_variables(variables: dict[str, str]) -> None:
     os.environ.update(ray_mode.keep_stand_in(variables))
+    aws.ignore(variables)
     tzset()
     if "TMPDIR" in variables and "tempfile" in sys.modules:
         sys.modules["tempfile"].__dict__["tempdir"] = None  # make tempfile read TMPDIR again

@@ -9,11 +9,11 @@ import os
 import signal
 import sys
 import threading
+from math import inf
 from time import monotonic
 from typing import NoReturn
 
 from zmesh import _system
-from zmesh._base.log import warn
 from zmesh._core.exit_limits import WRITES_END_S
 from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker.forkserver import kill_descendants
@@ -22,6 +22,9 @@ EXIT_TIMEOUT_S = 30  # the process is killed if its exit handlers take longer th
 # How long to wait for non-daemon threads. This must be less than the time after which the node kills a worker that was
 # told to exit (END_S in _core/exit_limits.py).
 JOIN_TIMEOUT_S = 3.0
+
+# Whether this process ends with C's `exit`, which runs static destructors. A spawned process does, a fork does not.
+runs_native_handlers = False
 
 _fflush = ctypes.CDLL(None).fflush
 
@@ -38,11 +41,26 @@ def finish() -> None:
         shared.resume()
     else:
         signal.alarm(EXIT_TIMEOUT_S)
-    _join_threads()
+    _join_threads(JOIN_TIMEOUT_S)
     atexit._run_exitfuncs()
     close_files()
     shared.exit()
     signal.alarm(0)
+
+
+def finish_pool_worker() -> None:
+    """Do what `finish` does, in the last call of a pool's worker. There is no timeout, as in the standard library."""
+    _join_threads(inf)
+    atexit._run_exitfuncs()
+    close_files()
+
+
+def exit_natively() -> None:
+    """End the process with C's exit handlers, if it should run them."""
+    if runs_native_handlers:
+        kill_descendants()
+        signal.alarm(EXIT_TIMEOUT_S)
+        ctypes.PyDLL(None).exit(0)  # this keeps the GIL, so that no daemon thread uses what the handlers destroy
 
 
 def _time_out() -> None:
@@ -60,25 +78,19 @@ def exit_process(code: int) -> NoReturn:
     os._exit(code)
 
 
-def _join_threads() -> None:
-    """Wait for non-daemon threads. The wait is limited, because the worker holds its resources until it exits."""
+def _join_threads(timeout_s: float) -> None:
+    """Wait for non-daemon threads. Those that outlast the timeout end with the process, as in Ray."""
     if not _user_threads():
         return
     # The exit hooks of the `threading` module stop executor threads once their queues are empty. A hook can block
     # indefinitely, so run each hook in a daemon thread.
     for hook in vars(threading).get("_threading_atexits", ()):
         threading.Thread(target=hook, daemon=True).start()
-    deadline = monotonic() + JOIN_TIMEOUT_S
+    deadline = monotonic() + timeout_s
     while (threads := _user_threads()) and monotonic() < deadline:
-        threads[0].join(deadline - monotonic())
+        threads[0].join(min(deadline - monotonic(), EXIT_TIMEOUT_S))
     if threads:
         shared.await_other_threads()
-    if threads := _user_threads():
-        warn(
-            "workers.terminated_threads",
-            f"threads were terminated {JOIN_TIMEOUT_S:g} s after their actor or worker exited: "
-            f"{', '.join(thread.name for thread in threads)}. Stop them in __ray_shutdown__, or make them daemons",
-        )
 
 
 def _user_threads() -> list[threading.Thread]:

@@ -45,7 +45,7 @@ from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.output.worker_streams import WorkerOutput
 
 # Some of these are also imported only so that the forkserver loads them for all workers.
-from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode, wrapped_functions  # noqa: F401
+from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode, state, wrapped_functions  # noqa: F401
 from zmesh._runtime.program.package_versions import Difference, ImportWatch
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
@@ -64,6 +64,7 @@ from zmesh._runtime.values import (
     task_errors,
 )
 from zmesh._runtime.values.errors import TaskInterrupt
+from zmesh._runtime.values.snapshots import check_result, postponed
 from zmesh._runtime.values.spawn import install_main
 from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.worker import exit_handlers, host_errors
@@ -128,7 +129,6 @@ class Worker:
         self._exiting = False
         self._held: HeldResults | None = None  # only if shared directories are mounted
         self._imports: ImportWatch | None = None  # only if the mesh has several hosts
-        self._modules: outdated_modules.ModuleWatch | None = None
         self._checks_host = False  # whether `_check_host` has anything to check
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
         self._gpu_indexes: list[int] | None = None  # as in the last Attach message
@@ -227,6 +227,7 @@ class Worker:
         if self.environment.files.finish() or self.core.sent_warnings or not self.core.shutdown.job_ended:
             self.session.close(linger_ms=1000)
         self.output.linger()
+        exit_handlers.exit_natively()
 
     def current(self) -> Running | None:
         """Return the task or actor call that the current thread is running."""
@@ -370,6 +371,8 @@ class Worker:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
         if self._checks_host:
             self._check_host()
+        if postponed:  # the value may hold refs of calls that this task has made
+            check_result(None)
         if self._held is None:
             return self._pack(running, spec, value)
         has_next = self.core.thief.has_queued or any(group.queue for group in self.core.server.groups.values())
@@ -427,23 +430,16 @@ class Worker:
         shared.check()
         self.environment.follow(config)
         modules = spec.options.get("modules")
-        if (
-            modules
-            and self.environment.program.elsewhere
-            and not {"working_dir", "py_modules"} & {*(description or ())}
-        ):
-            self._modules, self._checks_host = outdated_modules.watch(modules), True
+        if self.environment.program.elsewhere and not {"working_dir", "py_modules"} & {*(description or ())}:
+            outdated_modules.require(modules)
         if program is not None:
             fingerprint, layout = spec.options.get("fingerprint"), spec.options["layout"]
             self.environment.enter_program(program, fingerprint, layout)
             program = {"program": program, "fingerprint": fingerprint, "layout": layout, "modules": modules}
         if description is not None:
-            is_new = not self.environment.variables
             # Select the GPUs first, because a setup hook may initialize the GPU driver.
             self.gpus.restore(description.get("env_vars", {}))
             self.environment.enter(description)
-            if is_new and (conflict := self.gpus.conflict(self.environment.variables)):
-                warn("runtime_env.gpu_variables", conflict)
         self.gpus.restore(self.environment.variables)
         if versions := spec.options.get("versions"):
             requirements, _ = (description or {}).get("pip", ((), ""))
@@ -469,11 +465,9 @@ class Worker:
                 self.environment.files.accesses.on_command = self._imports.add_command
 
     def _check_host(self) -> None:
-        """Report the packages, variables and files that tasks have used, and that may differ from the program's."""
+        """Report the packages and files that tasks have used, and that may differ from the program's."""
         if self._imports is not None:
             self._imports.check()
-        if self._modules is not None:
-            self._modules.check()
         if (accesses := self.environment.files.accesses) is not None and accesses.has_news:
             accesses.check()
 
@@ -586,6 +580,7 @@ class Worker:
             )
         self._check_host()
         missing.add_note(error)
+        state.explain(error)
         error = as_bdb_quit(error)
         if type(error).__name__ == "BdbQuit":  # compare the class name, to avoid importing bdb
             trim_bdb_frames(error)
@@ -660,6 +655,7 @@ class Worker:
             self._entered_spec = None
             if not self.has_terminal:
                 set_route(WorkerRoute(self.reactor, self.core.send_warning, lambda: self.session.job, config))
+                loggers.send = self.output.send_record if config.get("driver") == message.job else None
             self.environment.join(config, message.job)
             self._checks_host |= self.environment.files.accesses is not None
             self.session.environments.job_config = config

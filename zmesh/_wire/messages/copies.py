@@ -12,7 +12,6 @@ class CopyEvent(IntEnum):
     WRITTEN = 1  # `path` is the copy, and `detail` one name that differs from what was sent
     WRITTEN_OUTSIDE = 2  # `path` was written below `detail`, a directory of the host's own
     CLOSED = 3  # the worker is exiting, and has reported all that it found
-    VARIABLE_READ = 6  # `path` is the name of a variable of the program's shell that differs on this host
     WRITTEN_ELSEWHERE = 7  # `path` is a file outside the program's directory, and `detail` a JSON list of stamps
     LISTED = 8  # `path` is a directory as the program would name it, and `detail` a Listing as JSON
     WRITTEN_BY_DETACHED = 9  # like WRITTEN, to the driver that created a detached actor

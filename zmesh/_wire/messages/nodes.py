@@ -25,8 +25,8 @@ class Hello:
     """Client to node: the first message. `kind` is "driver", "worker" or "observer" (which only reads status).
 
     `config` contains a driver's settings, which workers apply before they run the driver's code. Its keys are `{"cwd",
-    "sys_path", "owners", "files", "argv", "environment", "inherited", "logging", "python", "namespace", "preload",
-    "driver"}`. `version` is the version of zmesh, which must be the node's.
+    "sys_path", "owners", "files", "argv", "environment", "shell", "withheld", "inherited", "logging", "python",
+    "namespace", "preload", "driver"}`. `version` is the version of zmesh, which must be the node's.
     """
 
     kind: str

@@ -15,7 +15,6 @@ from zmesh._base.extras import require
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh.exceptions import ArgumentError, ConfigError, LocalProtocolError
 from zmesh.util.collective._group import Group
-from zmesh.util.collective._rendezvous import EXPLICIT_SCOPE_PREFIX
 from zmesh.util.collective.types import Backend, ReduceOp
 
 __all__ = [
@@ -106,7 +105,7 @@ def create_collective_group(
         )
     # The timeout should include neither the start of an actor nor its import of torch.
     api.get([actor.__zmesh_call__.remote(lambda _: gloo_available()) for actor in actors])
-    scope = EXPLICIT_SCOPE_PREFIX + os.urandom(8)
+    scope = os.urandom(8)
     calls = [
         actor.__zmesh_call__.remote(_init_in_actor, scope, world_size, rank, backend, group_name, gloo_timeout)
         for actor, rank in zip(actors, ranks, strict=True)

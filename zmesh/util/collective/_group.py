@@ -13,7 +13,6 @@ from typing import Any
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._base.log import warn
-from zmesh._options.limits import DEFAULT_NAMESPACE
 from zmesh._runs import network, scratch
 from zmesh.exceptions import ActorError, LocalProtocolError
 from zmesh.remote_function import remote
@@ -36,8 +35,7 @@ class Group:
     """Joins a group, and waits up to `timeout_s` for its other members. See `Rendezvous` for `scope`."""
 
     def __init__(self, name: str, size: int, rank: int, backend: Backend, timeout_s: float, scope: bytes = b"") -> None:
-        context = get_runtime_context()
-        scope = scope or (context.get_job_id() if context.namespace == DEFAULT_NAMESPACE else "namespace").encode()
+        scope = scope or get_runtime_context().namespace.encode()
         self.name, self.size, self.rank, self.backend = name, size, rank, backend
         self._timeout_s, self._token = timeout_s, os.urandom(TOKEN_BYTES)
         self._resources = contextlib.ExitStack()
@@ -47,13 +45,6 @@ class Group:
         try:
             self._join(scope)
             self._connect()
-            if self._spans_programs():
-                warn(
-                    "collective.several_programs",
-                    f"the collective group {name!r} has members of several programs, because none of them completed "
-                    "it alone. If that is intended, pass the same namespace to zmesh.init in each, and it forms at "
-                    "once. Otherwise its results are wrong: use different group names",
-                )
         except BaseException as error:
             self.leave(f"rank {rank} could not connect: {error!r}")
             raise
@@ -80,9 +71,6 @@ class Group:
                     raise
                 time.sleep(JOIN_RETRY_S)
         self._failure: futures.Future[str] = self._actor.failure.remote(self._token).future()
-
-    def _spans_programs(self) -> bool:
-        return bool(api.get(self._actor.spans_programs.remote(self._token)))
 
     def _exchange(self, step: str, value: Any) -> list[Any]:
         """Contribute a value to a step of the setup, and return the values of all ranks."""

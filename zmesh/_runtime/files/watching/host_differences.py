@@ -1,4 +1,4 @@
-"""Warns when a task has met something that differs between its host and the program's: a package, variable or file.
+"""Warns when a task has met something that differs between its host and the program's: a package or a file.
 
 Workers report what they have found. Comparing that with this host reads its disk, so it is done in a thread, outside
 the reactor's lock. The thread exists only while there are reports.
@@ -18,7 +18,6 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CopyEvent
 
 EVENTS = (
-    CopyEvent.VARIABLE_READ,
     CopyEvent.CONTENTS,
     CopyEvent.WRITTEN_OUTSIDE,
     CopyEvent.WRITTEN_ELSEWHERE,
@@ -79,15 +78,7 @@ class HostDifferences:
         from zmesh._runtime.files.watching import listings
 
         event, host, path, detail = report.event, report.host, os.fsdecode(report.path), os.fsdecode(report.detail)
-        if event == CopyEvent.VARIABLE_READ:
-            warn(
-                "files.shell_variable",
-                f"a task on the host {host} read the environment variable {path}, which is missing or different there. "
-                "Other hosts do not get the variables of your shell. To pass it, call "
-                f'zmesh.init(runtime_env={{"env_vars": {{"{path}": os.environ["{path}"]}}}})',
-                key=path,
-            )
-        elif event == CopyEvent.WRITTEN_BY_DETACHED:
+        if event == CopyEvent.WRITTEN_BY_DETACHED:
             warn_written_by_detached(host, os.path.join(path, detail))
         elif event == CopyEvent.CONTENTS:
             nbytes, modified_s, digest = json.loads(detail)

@@ -28,7 +28,7 @@ from zmesh._runtime.files import copies, missing
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.copies import TICK_NS
 from zmesh._runtime.files.sending.originals import with_ancestors
-from zmesh._runtime.files.watching import callers, libraries, listings, shell_variables
+from zmesh._runtime.files.watching import callers, libraries, listings
 from zmesh._runtime.files.watching.commands import Command
 from zmesh._runtime.files.watching.copy_watcher import CopyWatcher, written_file
 from zmesh._runtime.files.watching.lookups import Lookups, is_named
@@ -108,7 +108,6 @@ class TaskAccesses(Lookups):
     def check(self) -> None:
         """Report the files that are still there now that a task has ended, and all else that is queued. Thread-safe."""
         self.has_news = False
-        shell_variables.check_interpreter()
         self._report_listings()
         self._report_missing()
         self._report_uses()
@@ -388,7 +387,6 @@ class TaskAccesses(Lookups):
         if scripts is not None:
             self._commands.add(line)
             text = "\n".join([line, *scripts.values()])
-            shell_variables.check_command(text, command.env)
             self.on_command(text)
 
 

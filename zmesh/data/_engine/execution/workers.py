@@ -127,7 +127,6 @@ class ActorPool:
         options = settings.options_for(options, has_libraries=bool(libraries))
         subclass = type(chain.name, (ChainActor,), {"__preload__": settings.modules + libraries})
         actor_class: Any = remote(subclass).options(**options)
-        internal.check_module_variables(chain.steps)
         arguments = chain.steps, rows_max, count_live_hosts() > 1
         self._create_actor: Callable[[], Any] = partial(actor_class.remote, *arguments)
         self._starting: dict[Any, Any] = {}  # {readiness ref: actor}
