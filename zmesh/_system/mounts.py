@@ -271,9 +271,18 @@ def fusermount(path: str) -> tuple[int, int]:
 
 def mark_of(thread: int) -> int:
     """Return the number that `mark_descendants` has given to a thread's process, or 0."""
-    with contextlib.suppress(OSError):
+    try:
         if sys.platform == "linux" and thread:
             return resource.prlimit(thread, _RLIMIT_LOCKS)[0]
+    except OSError:
+        return 0
+    return 0
+
+
+def mapped_pages(thread: int) -> int:
+    """Return the size of the address space of a thread's process, or 0. Source: proc_pid_statm(5)."""
+    with contextlib.suppress(OSError, IndexError), open(f"/proc/{thread}/statm", "rb", 0) as file:
+        return int(file.read(256).split()[0])
     return 0
 
 

@@ -169,12 +169,15 @@ def publish(size, value, unmaps, announce):
     log = os.open("log", os.O_WRONLY | os.O_APPEND)
     os.ftruncate(fd := os.open("array", os.O_RDWR | os.O_CREAT), size)
     address = libc.mmap(None, length, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, ctypes.c_long(0))
+    same = os.open("array", os.O_RDWR)
     os.close(fd)  # Python's mmap would keep a descriptor, whose closing waits for the pages
     ctypes.memset(address, value, size)
     if unmaps:
         libc.munmap(ctypes.c_void_p(address), length)
     if announce == "append":
         os.write(log, b".")
+    elif announce == "extend":
+        os.pwrite(same, b"\0", size + (1 << 16))
     elif announce == "rename":
         os.rename("log", "done")
     else:
@@ -183,12 +186,12 @@ def publish(size, value, unmaps, announce):
         time.sleep(0.01)
     if not unmaps:
         libc.munmap(ctypes.c_void_p(address), length)
-    os.close(log)
+    os.close(log), os.close(same)
 
 
-def is_announced():
+def is_announced(size):
     try:
-        return bool(os.path.getsize("log"))
+        return bool(os.path.getsize("log")) or (os.path.exists("array") and os.path.getsize("array") > size)
     except FileNotFoundError:
         return True
 
@@ -196,9 +199,9 @@ def is_announced():
 def mappings(rng, disks):
     for value in 1, 2, 3:
         Path("log").write_bytes(b""), Path("seen").unlink(missing_ok=True), Path("array").unlink(missing_ok=True)
-        ways = rng.random() < 0.5, rng.choice(["append", "rename", "remove"])
+        ways = rng.random() < 0.5, rng.choice(["append", "extend", "rename", "remove"])
         task = begin(rng, publish, size := rng.choice([5000, 700_000]), value, *ways)
-        while not is_announced():
+        while not is_announced(size):
             time.sleep(0.001)
         found = Path("array").read_bytes().count(value)
         Path("seen").touch(), zmesh.get(task)

@@ -127,6 +127,10 @@ PROGRAMS = {
         ways = {
             "rename": (lambda log: os.rename("rename.log", "done"), lambda: os.path.exists("done")),
             "marker": (lambda log: os.mkdir("marker"), lambda: os.path.exists("marker")),
+            "same": (
+                lambda log: os.pwrite(os.open("same.data", os.O_RDWR), b"!", 400_000),
+                lambda: os.path.exists("same.data") and os.path.getsize("same.data") > 400_000,
+            ),
             "line": (lambda log: print(file=log), lambda: os.path.exists("line.log") and read("line.log")),
         }
         for name, (announce, is_announced) in ways.items():

@@ -103,6 +103,13 @@ def test_after_the_death_of_a_worker(lab, name):
     assert process.returncode == 0, output + errors
 
 
+def test_a_shell_job_that_edits_the_output_of_an_earlier_one_is_not_repeated(lab):
+    job = "case {} in 60) echo 0 >count;; 61) sed -i s/1/2/\\;s/0/1/ count; mkdir died && kill -9 $PPID;; esac"
+    process = lab.start(0, f"seq 70 | zmesh map -j1 --retries 3 '{job}'", directory := lab.project(), ZMESH_SHARE=".")
+    errors = process.communicate(timeout=2 * HANGS_S)[1]
+    assert (lab.path(0, f"{directory}/count").read_text(), "It is not run again" in errors) == ("1\n", True), errors
+
+
 @pytest.mark.parametrize("command", ["python main.py", "zmesh map --retries 3 {!r} ::: count"])
 def test_after_the_death_of_a_host(command):
     job = "sed -i s/1/2/\\;s/0/1/ {}; [ -e host ] || (hostname >name; mv name host; sleep 99)"

@@ -1,6 +1,7 @@
 """The parts without I/O against models that work byte by byte, and the bound of the cache."""
 
 import ast
+import os
 import random
 import shutil
 from pathlib import Path
@@ -80,3 +81,19 @@ def test_the_cache_may_be_deleted_while_it_is_in_use(tmp_path, monkeypatch):
     shutil.rmtree(tmp_path / "cache")
     blocks.put(bytes(16), b"block")
     assert blocks.get(bytes(16)) == b"block"
+
+
+def test_a_twin_keeps_what_is_written_and_is_unreadable_on_the_disk(tmp_path):
+    rng, twin, model = random.Random(0), cache.TwinFile(str(tmp_path)), bytearray(60_000)
+    for _ in range(1000):
+        offset, size = (rng.choice([rng.randrange(30_000), 4096 * rng.randrange(7)]) for _ in range(2))
+        if rng.random() < 0.3:
+            twin.truncate(offset)
+            model[offset:] = bytes(len(model) - offset)
+        else:
+            model[offset : offset + size] = data = (b"a token" * size)[:size]
+            twin.write(offset, data)
+        offset, size = rng.randrange(30_000), rng.randrange(30_000)
+        assert twin.read(offset, size) == model[offset : offset + size]
+        assert b"a token" not in os.pread(twin._fd, len(model), 0)
+    twin.close()

@@ -5,7 +5,7 @@ from collections import deque
 from zmesh._core.effects import Send
 from zmesh._core.records import TaskID
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import FAILED, Done, Work
+from zmesh._wire.messages import FAILED, Consumed, Done, Work
 from zmesh._wire.messages.actors import Call
 
 
@@ -16,9 +16,9 @@ class News:
         self._last_calls: object = None
 
     def is_in(self, peer: PeerID, message: object) -> bool:
-        """Return True for any message but further calls of the same submissions."""
+        """Return True for any message but further calls of the same submissions, and a stream's flow control."""
         if type(message) is not Work and type(message) is not Call:
-            return True
+            return type(message) is not Consumed
         previous, self._last_calls = self._last_calls, (peer, type(message), message.submitted)
         return previous != self._last_calls
 

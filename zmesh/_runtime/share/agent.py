@@ -67,11 +67,16 @@ def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStac
         timeout_s = role_s if lanes_s is None else lanes_s if role_s is None else min(role_s, lanes_s)
         if channel.unsent:
             writers.append(link)
-        readable, writable, _ = select.select([link, *readers, *peers], writers, [], timeout_s)
+        poll = select.poll()
+        for fd in link, *readers, *peers:
+            poll.register(fd, select.POLLIN | select.POLLOUT if fd in writers else select.POLLIN)
+        events = poll.poll(None if timeout_s is None else 1000 * timeout_s)
         lanes.now, received = monotonic(), []
-        if link in writable:
-            channel.flush()
-        for fd in readable:
+        for fd, event in events:
+            if fd == link and event & select.POLLOUT:
+                channel.flush()
+            if event == select.POLLOUT:
+                continue
             if fd == link:
                 received = [*channel.receive()]
             elif fd in readers:

@@ -12,14 +12,24 @@ from zmesh._base.digest import blake2b
 
 KEY_BYTES = 16
 _NONCE = bytes(12)
+_GMAC_BYTES_MIN = 64 << 10
 
 
 def key_of(secret: bytes, data: bytes | memoryview) -> bytes:
-    """Return the key of a block."""
+    """Return the key of a block.
+
+    A large one is first reduced with GMAC, which is ten times as fast. Its tag never leaves this function, so it serves
+    as a universal hash, and the constant nonce reveals nothing.
+    """
     from hashlib import sha256  # with the instructions of most CPUs, it is faster than BLAKE2
 
     digest = sha256(secret)
-    digest.update(data)
+    if len(data) >= _GMAC_BYTES_MIN:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        digest.update(b"\1" + AESGCM(digest.digest()).encrypt(_NONCE, b"", data))
+    else:
+        digest.update(b"\0" + data)
     return digest.digest()[:KEY_BYTES]
 
 
@@ -33,6 +43,13 @@ def seal(key: bytes, data: bytes) -> bytes:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
     return AESGCM(key).encrypt(_NONCE, data, None)
+
+
+def scramble(key: bytes, offset: int, data: bytes) -> bytes:
+    """Encrypt or decrypt a part of a file whose key never leaves this process. The offset is a multiple of 16."""
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+    return Cipher(algorithms.AES(key), modes.CTR((offset // 16).to_bytes(16))).encryptor().update(data)
 
 
 def unseal(key: bytes, sealed: bytes | None) -> bytes | None:

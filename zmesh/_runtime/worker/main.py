@@ -377,7 +377,9 @@ class Worker:
             return self._pack(running, spec, value)
         has_next = self.core.thief.has_queued or any(group.queue for group in self.core.server.groups.values())
         if not has_next or spec.num_returns != 1 or spec.options.get("retry"):
+            ended_s = monotonic()
             shared.finish_task(running.started)
+            running.started += monotonic() - ended_s  # if the wait counted, the owner would never send a next task
             return self._pack(running, spec, value)
         status, _, refs, _ = outcome = self._pack(running, spec, value)
         if status == INLINE and not refs:  # an error can replace such a result

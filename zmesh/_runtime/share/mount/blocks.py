@@ -10,7 +10,7 @@ from zmesh._runtime.share.mount.calls import Calls, Future, start
 from zmesh._runtime.share.mount.host import Cache
 from zmesh._runtime.share.mount.records import Contents
 
-IN_MEMORY_MAX = 256  # blocks
+IN_MEMORY_MAX = 192  # blocks
 AHEAD_MAX = 64  # nothing is read ahead while this many blocks are on their way
 PEER_TIMEOUT_S = 5.0  # the export sends a block itself once the host that should has sent nothing for this long
 

@@ -9,7 +9,7 @@ import errno
 import os
 
 from zmesh._runtime.share.protocol import ExplainedError
-from zmesh._runtime.share.sealing import KEY_BYTES
+from zmesh._runtime.share.sealing import KEY_BYTES, scramble
 from zmesh._runtime.share.settings import cache_directory
 
 BYTES_MAX = 10 << 30
@@ -19,6 +19,7 @@ _TRIMS = 32  # how often a shard is trimmed, on average, while its contents are 
 _TRIMMED_FRACTION = 0.9
 _CHECKED_BYTES = 16 << 20  # a smaller twin is exempt from the limits
 _PAGE_BYTES = 4096
+_HOLE = bytes(_PAGE_BYTES)
 
 
 class BlockCache:
@@ -80,12 +81,15 @@ class BlockCache:
 
 
 class TwinFile:
-    """See `host.Twin`. It is a sparse file without a name. Most files are never mapped, so failures wait for `read`."""
+    """See `host.Twin`. It is a sparse, encrypted file without a name.
+
+    Most files are never mapped, so failures wait for `read`. Only whole pages are stored, and one of zeros is a hole.
+    """
 
     def __init__(self, directory: str) -> None:
         import tempfile
 
-        self._fd, self._problem = -1, ""
+        self._fd, self._problem, self._key = -1, "", os.urandom(KEY_BYTES)
         try:
             with tempfile.TemporaryFile(dir=directory or None) as file:
                 self._fd = os.dup(file.fileno())
@@ -95,10 +99,15 @@ class TwinFile:
     def write(self, offset: int, data: bytes) -> None:
         """Record contents."""
         try:
-            while data and not self._problem:
+            if self._problem:
+                return
+            head, tail = offset % _PAGE_BYTES, -(offset + len(data)) % _PAGE_BYTES
+            data = self.read(offset - head, head) + data + self.read(offset + len(data), tail)
+            data = scramble(self._key, offset := offset - head, data)
+            while data:
                 written = os.pwrite(self._fd, data, offset)
                 offset, data = offset + written, data[written:]
-            if not self._problem and offset > _CHECKED_BYTES:
+            if offset > _CHECKED_BYTES:
                 space = os.fstatvfs(self._fd)
                 if space.f_bavail * space.f_frsize < FREE_BYTES_MIN or os.fstat(self._fd).st_blocks * 512 > BYTES_MAX:
                     raise OSError(f"that exceeds {BYTES_MAX >> 30} GiB, or would fill its disk")
@@ -109,14 +118,24 @@ class TwinFile:
     def truncate(self, size: int) -> None:
         """Forget the contents beyond a size."""
         with contextlib.suppress(OSError):
-            os.ftruncate(self._fd, size)
+            os.ftruncate(self._fd, size + -size % _PAGE_BYTES)
+            if size % _PAGE_BYTES:
+                self.write(size, bytes(-size % _PAGE_BYTES))
 
     def read(self, offset: int, size: int) -> bytes:
         """Return the recorded contents."""
         if self._problem:
             note = f"it is mapped into memory, and this host cannot keep a copy of the part in use: {self._problem}"
             raise ExplainedError(errno.ENOSPC, note)
-        return os.pread(self._fd, size, offset)
+        if not size:
+            return b""
+        head = offset % _PAGE_BYTES
+        stored = os.pread(self._fd, head + size + -(offset + size) % _PAGE_BYTES, offset - head)
+        data = bytearray(scramble(self._key, offset - head, stored))
+        for start in range(0, len(stored), _PAGE_BYTES):
+            if stored.startswith(_HOLE, start):
+                data[start : start + _PAGE_BYTES] = _HOLE
+        return bytes(data[head : head + size]).ljust(size, b"\0")
 
     def close(self) -> None:
         """Free the file."""

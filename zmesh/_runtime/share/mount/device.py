@@ -9,6 +9,7 @@ also inspects processes, which can block for the same reason. Each of its jobs h
 import contextlib
 import errno
 import itertools
+import mmap
 import os
 import select
 import socket
@@ -45,6 +46,7 @@ class Device:
     """
 
     worker_of = staticmethod(mounts.mark_of)
+    mapped_pages = staticmethod(mounts.mapped_pages)
     is_dying = staticmethod(mounts.is_dying)
 
     def __init__(self, fd: int, helper_fd: int, keeper: socket.socket, cleanup: contextlib.ExitStack) -> None:
@@ -92,6 +94,12 @@ class Device:
     def drop_pages(self, node: int) -> Future:
         """Start to drop the pages of a file."""
         return self._start_job("notify", fuse.drop_pages(node))
+
+    def drop_other_pages(self, node: int, start: int, end: int) -> list[Future]:
+        """See `host.Kernel`."""
+        before, after = start - start % mmap.PAGESIZE, end + -end % mmap.PAGESIZE
+        ranges = [(0, before), (after, 0)] if before else [(after, 0)]
+        return [self._start_job("notify", fuse.drop_pages(node, *part)) for part in ranges]
 
     def store_pages(self, node: int, data: bytes, offset: int) -> Future:
         """See `host.Kernel`."""

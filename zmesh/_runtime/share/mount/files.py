@@ -102,22 +102,23 @@ class Files:
             await self._inputs.reading(worker, node)
         if flags & TRUNCATE:
             sequence = await self._order.admit(worker, node)
-        if directory is None or not self._is_known(node, worker):
+        if directory is None or not self._is_known(node):
             return await self._open_at_export(node, handle, flags, sequence, worker, thread)
         if flags == READ and node.writes == node.confirmed_writes:
             is_small = self._listings.of(directory).is_being_read = node.attributes.size <= SMALL_BYTES_MAX
             found = await self._packs.contents(node, directory, worker) if is_small else None
             if found is not None and node.is_attached and node.writes == node.confirmed_writes:
                 return self._open_from_cache(node, handle, *found, worker)
-        elif self._may_open_late(node, directory, flags, worker):
+        elif self._may_open_late(node, flags, worker) and await self._listings.may_write(directory, node.name, worker):
             await self._await_window()
-            return self._open_late(node, handle, flags, worker, thread)
+            if self._may_open_late(node, flags, worker):  # still
+                return self._open_late(node, handle, flags, worker, thread)
         return await self._open_at_export(node, handle, flags, sequence, worker, thread)
 
-    def _is_known(self, node: Node, worker: Worker) -> bool:
+    def _is_known(self, node: Node) -> bool:
         """Return whether a file has just been looked up, as it has not if it is opened through /dev/fd."""
         is_recent = max(node.checked_s, node.changed_s) > self._calls.now - 2 * protocol.LEASE_S
-        return is_recent and node.is_attached and not self._listings.is_exact(worker)
+        return is_recent and node.is_attached
 
     async def _open_at_export(
         self, node: Node, handle: int, flags: int, sequence: int, worker: Worker, thread: int
@@ -173,12 +174,12 @@ class Files:
             due_s = self._calls.now + ATTACH_S / 2
             self._attach_timer = self._calls.timers.set(due_s, lambda now: self._attach_older(newer))
 
-    def _may_open_late(self, node: Node, directory: Node, flags: int, worker: Worker) -> bool:
+    def _may_open_late(self, node: Node, flags: int, worker: Worker) -> bool:
         """Return whether an existing file will open, and no process here minds if another has replaced it."""
         if flags & READ or not flags & (APPEND | TRUNCATE) or any(file.flags & READ for file in node.files.values()):
             return False
         is_writable = node.attributes.is_own and node.attributes.mode & 0o311 == 0o200  # a running program is not
-        return is_writable and worker.failure is None and self._listings.may_write(directory, node.name, worker)
+        return is_writable and worker.failure is None and node.is_attached
 
     def _open_late(self, node: Node, handle: int, flags: int, worker: Worker, thread: int) -> bytes:
         """Treat the opening of a file as its first write."""
@@ -197,10 +198,11 @@ class Files:
         The kernel locks the directory meanwhile, so this waits only if the outcome is in doubt.
         """
         flags, handle, worker = _portable(flags | os.O_CREAT), next(self.handles), self.workers.of(request.thread)
+        ignores_contents = flags & WRITE and (flags & TRUNCATE or not flags & READ) and not flags & EXCLUSIVE
+        is_late = ignores_contents and mode & 0o200 and await self._listings.may_write(parent, name, worker)
         await self._await_window()
         sequence = await self._order.admit(worker, parent)
-        ignores_contents = flags & WRITE and (flags & TRUNCATE or not flags & READ) and not flags & EXCLUSIVE
-        if ignores_contents and mode & 0o200 and self._listings.may_write(parent, name, worker):
+        if is_late:
             return self._create_late(parent, name, handle, flags, mode, worker, request.thread)
         opening = self._calls.call("open", sequence, handle, parent.place(name), flags, mode, None)
         if flags & EXCLUSIVE:  # the file may serve as a lock
@@ -395,6 +397,8 @@ class Files:
             return struct.pack("=I4x", size)
         is_append = bool(flags & os.O_APPEND)
         await self._inputs.changing(file.worker, node, request.thread)
+        if node.has_pages and not node.is_ours and node in file.worker.mappable.values():
+            await self._order.write_back_around(file.worker, node, request.thread, offset, offset + size)
         sequence = await self._order.admit(file.worker, node)
         if not is_append:
             file.writer = request.thread
@@ -484,7 +488,7 @@ class Files:
         Args:
             publishes: Whether to wait until all hosts see its changes.
         """
-        if file.last_write is not None:
+        if file.last_write is not None and (waits or not file.is_untouched):
             file.sequence = file.worker.sequence
             flushing = self._order.post(file.node, file.worker, "flush", file.worker.sequence, file.handle)
             flushing.then(lambda: fail([file], flushing.error) if flushing.error else None)

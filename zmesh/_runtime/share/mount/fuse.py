@@ -81,9 +81,9 @@ def _attributes(of: Attributes, owner: tuple[int, int]) -> bytes:
     return seconds + _REST.pack(accessed % _NS, modified % _NS, changed % _NS, mode, links, *owner, BLOCK_BYTES)
 
 
-def attributes_body(attributes: Attributes, owner: tuple[int, int]) -> bytes:
-    """Encode `fuse_attr_out`. The kernel may not keep the attributes."""
-    return bytes(16) + _attributes(attributes, owner)
+def attributes_body(attributes: Attributes, owner: tuple[int, int], lifetime_ns: int = 0) -> bytes:
+    """Encode `fuse_attr_out`."""
+    return struct.pack("=8xI4x", lifetime_ns) + _attributes(attributes, owner)
 
 
 def entry_body(
@@ -108,9 +108,12 @@ def space_body(block_bytes: int, *counts: int) -> bytes:
     return struct.pack("=5Q3I28x", *counts, block_bytes, 255, block_bytes)
 
 
-def drop_pages(node: int) -> bytes:
-    """Encode the notification that writes back a file's changed pages, and removes all from the page cache."""
-    return reply(0, struct.pack("=Q16x", node), -_INVALIDATE_INODE)
+def drop_pages(node: int, offset: int = 0, size: int = 0) -> bytes:
+    """Encode the notification that writes back a file's changed pages, and removes all from the page cache.
+
+    A size of 0 reaches to the end.
+    """
+    return reply(0, struct.pack("=3Q", node, offset, size), -_INVALIDATE_INODE)
 
 
 def store_pages(node: int, data: bytes, offset: int = 0) -> bytes:

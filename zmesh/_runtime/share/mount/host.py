@@ -45,6 +45,12 @@ class Kernel(Protocol):
     def drop_pages(self, node: int) -> Future:
         """Write back a file's changed pages, and remove all from the page cache."""
 
+    def drop_other_pages(self, node: int, start: int, end: int) -> list[Future]:
+        """Like `drop_pages`, except for those with a range of bytes, which a write may have locked."""
+
+    def mapped_pages(self, thread: int) -> int:
+        """Return the size of a process's address space, which changes when it maps a file."""
+
     def store_pages(self, node: int, data: bytes, offset: int) -> Future:
         """Put a few bytes into the page cache. If they are beyond the size that the kernel assumes, that grows."""
 

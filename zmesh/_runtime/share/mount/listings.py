@@ -35,6 +35,7 @@ from zmesh._runtime.share.protocol import (
 KERNEL_S = 0.1  # for which the kernel may keep attributes
 AGE_S = LEASE_S - 2 * KERNEL_S
 ENTRY_S = 5e-6  # about what an entry adds to a survey
+PAUSE_SHARE = 4  # the next survey waits for this many times the cost of the last, and so serves more workers
 ROOM_MIN = 200  # the entries that are worth a round trip, however short it is
 SINGLES_MAX = 4096  # the names of one directory that are cached apart from its listing
 DIRECTORIES_MAX = 64  # in one survey
@@ -129,6 +130,7 @@ class Listings:
         self._outdated_s = -inf
         self._nearby: deque[tuple[bytes, int]] = deque(maxlen=NEARBY_MAX)  # (path, inode) of the latest subdirectories
         self._checks: deque[tuple[float, int]] = deque()  # when the latest were asked for, and the export's time
+        self._next_survey_s = -inf
         self._offset_ns = 0  # of the export's clock
 
     # The rule.
@@ -152,7 +154,7 @@ class Listings:
     def outdate_for(self, worker: Worker) -> None:
         """Show a worker nothing that is cached now. If it is likely to need that again, begin to check it."""
         worker.outdated_s = self._calls.moment()
-        if worker.has_looked and not self.is_exact(worker):
+        if worker.has_looked and not self.is_exact(worker) and self._calls.now >= self._next_survey_s:
             self._survey([], worker.outdated_s)
         worker.has_looked = False
 
@@ -249,10 +251,12 @@ class Listings:
             )
         return listing if listing.checked_s > horizon_s else None
 
-    def may_write(self, directory: Node, name: bytes, worker: Worker) -> bool:
+    async def may_write(self, directory: Node, name: bytes, worker: Worker) -> bool:
         """Return whether it is known that the rules and permissions allow a name to be created or replaced."""
-        listing = self.of(directory)
-        return listing.is_writable and listing.rules_s > self.horizon(worker) and listing.is_plain(name, directory)
+        listing, horizon_s = self.of(directory), self.horizon(worker)
+        if listing.rules_s <= horizon_s:
+            await self._renew(directory, listing, worker, horizon_s, self._room(listing))
+        return listing.is_writable and listing.rules_s > horizon_s and listing.is_plain(name, directory)
 
     # Surveys.
 
@@ -262,12 +266,14 @@ class Listings:
         return min(ENTRIES_MAX, room * (listing.uses if listing else 1))
 
     async def _renew(self, directory: Node, listing: Listing, worker: Worker, horizon_s: float, room: int) -> None:
-        if listing.survey is None or listing.survey.asked_s <= horizon_s:
+        while listing.survey is None or listing.survey.asked_s <= horizon_s:
             if listing.count > room or listing.failed_s > horizon_s or self.is_exact(worker):
                 return
-            listing.place = directory.place()
-            self._survey([listing], horizon_s, room)
-        assert listing.survey is not None
+            if self._calls.now < self._next_survey_s and listing.token:
+                await self._calls.sleep(self._next_survey_s - self._calls.now)
+            else:
+                listing.place = directory.place()
+                self._survey([listing], horizon_s, room)
         with contextlib.suppress(OSError):  # a request for a single name gets the error too
             await listing.survey
 
@@ -305,6 +311,8 @@ class Listings:
         reply = self._calls.call("survey", [[listing.place, listing.token] for listing in listings], room)
         for listing in listings:
             listing.survey = reply
+        cost_s = ENTRY_S * sum(len(listing.records) for listing in listings)
+        self._next_survey_s = self._calls.now + min(PAUSE_SHARE * cost_s, KERNEL_S) * (cost_s > ENTRY_S * ROOM_MIN)
 
         def arrived() -> None:
             now_ns, results = reply.value or (0, [-1] * len(listings))

@@ -139,8 +139,8 @@ class Names:
 
     async def _look(self, parent: Node, name: bytes, worker: Worker) -> Entry:
         """If the files of a directory are read one by one, fetch the contents in the same round trip."""
-        listing = self._listings.of(parent)
-        if listing.is_being_read and name not in parent.children and not self._listings.is_exact(worker):
+        listing, worker.looked_s = self._listings.of(parent), self._calls.moment()
+        if listing.is_being_read and name not in parent.children:
             listing.is_being_read = False
             self._packs.fetch(parent, [name])
         return await self._listings.look(parent, name)
@@ -157,6 +157,9 @@ class Names:
         """Return the attributes."""
         if node.is_exported:
             await self._check(node, self._files.workers.of(request.thread))
+        if node.files and node.writes != node.confirmed_writes:  # opening a file for appending examines it twice
+            node.revoke = self._revoke
+            return fuse.attributes_body(node.shown, self._owner, int(KERNEL_S * 1e9))
         return fuse.attributes_body(node.shown, self._owner)
 
     async def _check(self, node: Node, worker: Worker) -> None:
@@ -336,12 +339,17 @@ class Names:
         new_parent, (old, new) = self._nodes[request.fields("=Q")[0]], request.names(8)
         node, replaced = parent.children.get(old), new_parent.children.get(new)
         worker, listings = self._files.workers.of(request.thread), self._listings
+        is_late = node is not None and self._is_private(node, worker) and parent is new_parent
+        is_late = (
+            is_late
+            and (replaced is None or replaced.attributes.is_own)
+            and await listings.may_write(parent, new, worker)
+        )
         sequence = await self._admit(request, node, replaced)
         places = _movable(parent, old), _movable(new_parent, new)
+        self._attach(node)
         self._attach(replaced)
-        is_certain = parent is new_parent and listings.may_write(parent, new, worker)
-        is_certain = is_certain and (replaced is None or replaced.attributes.is_own)
-        if node is not None and is_certain and self._is_private(node, worker):
+        if node is not None and is_late:
             reply: Future | None = self._post(node, worker, "replace", *places)
             attributes = None
         else:

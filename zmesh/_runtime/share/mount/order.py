@@ -20,6 +20,7 @@ from zmesh._runtime.share.mount.records import File, Node, Worker
 from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, shown
 
 _TURN_S = 0.0005
+_STUCK_S = 5.0
 
 
 class Ordering:
@@ -76,6 +77,33 @@ class Ordering:
                 if node.dropping is not None and not node.holders:
                     await node.dropping
             await self.await_write_backs(worker)
+
+    async def write_back_around(self, worker: Worker, node: Node, thread: int, start: int, end: int) -> None:
+        """Before a write, send what its process has changed in mapped pages of the same file.
+
+        Most files are never mapped and would lose their cached pages for nothing, so the process is inspected first.
+        """
+        state = thread, self._kernel.mapped_pages(thread)
+        if state == node.unmapped_in:
+            return
+        inspection = self._kernel.maps_for_writing(thread, node.shown.inode, node.name)
+        await self._await_unless_stuck(worker, inspection)
+        if inspection.value is False:
+            node.unmapped_in = state
+            return
+        with self.holding(node):
+            for dropping in self._kernel.drop_other_pages(node.number, start, end):
+                await self._await_unless_stuck(worker, dropping)
+            await self.await_write_backs(worker)
+
+    async def _await_unless_stuck(self, worker: Worker, job: Future) -> None:
+        """A job that needs a page which the caller has locked would wait for ever."""
+        while not job.is_done:
+            write_backs, pause = worker.write_backs, self._calls.sleep(_STUCK_S)
+            job.then(pause.resolve)
+            await pause
+            if worker.write_backs is write_backs and all(sent.is_done for sent in write_backs):
+                return
 
     @staticmethod
     def holding(node: Node) -> contextlib.ExitStack:

@@ -19,7 +19,8 @@ from zmesh._runtime.share.mount.records import Node, Worker
 from zmesh._runtime.share.protocol import BLOCK_BYTES, PACK_FILES_MAX, RECORD, SMALL_BYTES_MAX
 
 FILE_BYTES = 2 << 10  # what a file counts, beyond its contents
-IN_MEMORY_BYTES_MAX = 8 << 20
+IN_MEMORY_BYTES_MAX = 16 << 20
+_PACK_BYTES = 16 << 10  # what a pack counts towards that, beyond its contents
 AHEAD_MAX = 16  # packs
 # What is fetched in advance is limited to a multiple of what has been used, and this much more.
 GAIN, CREDIT_BYTES_MIN, CREDIT_BYTES_MAX = 4, 1 << 20, 16 << 20
@@ -38,7 +39,9 @@ class Packs:
 
     async def contents(self, node: Node, directory: Node, worker: Worker) -> tuple[bytes, bytes] | None:
         """Return the version and the contents of a small file, or None if it must be opened at the export."""
-        listing, horizon_s = self._listings.of(directory), self._listings.horizon(worker)
+        listing, horizon_s = self._listings.of(directory), self._listings.horizon_of_open_files(worker)
+        if self._listings.is_exact(worker):
+            horizon_s = max(horizon_s, worker.looked_s)
         if (found := self._get(listing, node, horizon_s)) is None:
             coming = listing.coming.get(node.name)
             if coming is None or coming.asked_s <= horizon_s:
@@ -65,7 +68,7 @@ class Packs:
     def _keep(self, key: bytes, data: bytes) -> None:
         if key not in self._recent:
             contents = msgpack.unpackb(data)
-            self._recent[key] = contents, (nbytes := len(data) + FILE_BYTES)
+            self._recent[key] = contents, (nbytes := len(data) + _PACK_BYTES)
             self._recent_bytes += nbytes
             while self._recent_bytes > IN_MEMORY_BYTES_MAX and len(self._recent) > 1:
                 self._recent_bytes -= self._recent.popitem(last=False)[1][1]

@@ -66,6 +66,7 @@ class Node:
     confirmed_writes: int = 0
     revoke: Callable[[int], None] | None = None  # makes the kernel forget the attributes, if it may keep them
     twin: Twin | None = None
+    unmapped_in: tuple[int, int] = (0, 0)  # a thread that did not map it, and its `Kernel.mapped_pages` then
     has_pages: bool = False  # whether the kernel has got any since they were last dropped
     dropping: Future | None = None  # the latest request for that
     holders: int = 0  # see `Ordering.holding`
@@ -153,6 +154,7 @@ class Worker:
     outdated_s: float = -inf  # it sees only what the export was asked after this moment; see listings.py
     has_looked: bool = False  # whether it has used the cache since then
     is_exact_until_s: float = -inf  # until then, each of its lookups asks the export
+    looked_s: float = -inf  # when a lookup last did
     is_told: bool = False  # whether a submission has raised `failure`
     sequence: int = 0  # of its changes; see order.py
     failure: ExplainedError | None = None  # the write that has ended this sequence

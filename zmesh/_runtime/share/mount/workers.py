@@ -183,7 +183,8 @@ class Workers:
         while self._workers.get(pid) is worker:
             files = [file for file in worker.files.values() if file.writer not in (0, spared_thread)]
             is_writing = bool(files) or self._calls.now < worker.changed_s + RECENT_S
-            is_waiting = pid in self.waiting()
+            is_unconfirmed = worker.last_request is not None and not worker.last_request.is_done
+            is_waiting = is_unconfirmed or pid in self.waiting()
             if not (is_writing or (is_waiting and worker.last_request is not None)):
                 break
             if own_s >= END_S or self._calls.now >= limit_s:
