@@ -69,6 +69,50 @@ PROGRAMS = {
             wait_for(f"ready{n}"), write("data/value", str(n)), write(f"markers/{n}", "")
         zmesh.get(task)
     """,
+    "emptying an empty file renews its time": """
+        write("stamp", ""), os.utime("stamp", (1, 1)), on(1, write, "stamp", "")
+        assert os.stat("stamp").st_mtime > 1
+    """,
+    "a host that keeps appending sees the lines of others": """
+        def chatter():
+            with open("log", "ab", 0) as log:
+                while not os.path.exists("stop"):
+                    [log.write(b"x\\n") for _ in range(100)]
+        tasks = [begin(1, chatter) for _ in range(2)]
+        wait_for("log")
+        for n in range(5):
+            on(2, lambda: open("log", "a").write("y" * 900_000 + f"END{n}\\n"))
+            assert on(1, lambda: f"END{n}" in read("log"))
+        write("stop", ""), zmesh.get(tasks)
+    """,
+    "a lock is for the file that has the name": """
+        def use(path):
+            read(path), write(f"{path}.read", "")
+            with socket.create_connection(address) as link:
+                link.recv(1)
+            with open(path) as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                return file.read()
+        listener = socket.create_server(("", 0))
+        address = os.environ["ADDRESS"], listener.getsockname()[1]
+        for path in "abc":
+            write(path, "old"), time.sleep(0.1)
+            task, (link, _) = begin(1, use, path), listener.accept()
+            write("new", "a longer text"), os.replace("new", path), link.close()
+            assert zmesh.get(task) == "a longer text"
+    """,
+    "a child sees the open files and mappings of its parent": """
+        import mmap
+        @zmesh.remote(resources={"h1": 1})
+        class Parent:
+            def run(self):
+                with open("file", "w+b", 0) as file:
+                    file.write(b"aa")
+                    first, memory = on(2, read, "file"), mmap.mmap(file.fileno(), 0)
+                    memory[:1] = b"b"
+                    return first, on(2, read, "file")
+        assert zmesh.get(Parent.remote().run.remote()) == ("aa", "ba")
+    """,
     "an appender follows a rotated log": """
         def append():
             kept = open("log", "a", 1)
@@ -103,7 +147,7 @@ PROGRAMS = {
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_program(lab, name):
-    finish(lab.program(PROGRAMS[name]))
+    finish(lab.program(PROGRAMS[name], ADDRESS=lab.address(0)))
 
 
 def test_a_rank_sees_what_one_on_the_programs_machine_has_closed():

@@ -19,6 +19,32 @@ def on_full_disk(lab, name, program):
     finish(lab.program(FULL_DISK + program, share=f".:/mnt/{name}", DISK=f"/mnt/{name}"))
 
 
+def beside_full_disk(lab, name, program):
+    """Only the file `empty` is on a full disk, so hosts do not expect a failure, as with a quota."""
+    script = f"""mkdir /mnt/{name} /mnt/{name}-full; mount -t tmpfs -o size=4g,nr_inodes=1m none /mnt/{name}
+        mount -t tmpfs -o size=4k none /mnt/{name}-full; cd /mnt/{name}-full; echo >ballast
+        touch empty ../{name}/empty; chown me empty; mount --bind empty ../{name}/empty"""
+    lab.as_root(0, script)
+    start = "\n    os.chdir(os.environ['DISK']), write('only', original := 'x' * 9000)"
+    finish(lab.program(start + program, share=f".:/mnt/{name}", DISK=f"/mnt/{name}"))
+
+
+def test_a_file_that_is_moved_to_a_full_disk_stays(lab):
+    program = """
+    def move(how):
+        write("first", ""), os.chmod("first", 0o600), write(source := f"/tmp/source{os.getpid()}", "data")
+        with contextlib.suppress(OSError):
+            shutil.copyfile(source, "empty"), how(source), os.remove(source)
+        Path.home().joinpath("kept").write_text(read(source))
+    import contextlib
+    for how in WAYS:
+        on(1, write, "/home/me/kept", ""), error_on(1, move, how)
+        assert on(1, read, "/home/me/kept") == "data"
+    """
+    on_full_disk(lab, "moved", program.replace("WAYS", "[str]"))
+    beside_full_disk(lab, "quota", program.replace("WAYS", "[lambda source: shutil.copystat(source, 'empty')]"))
+
+
 def test_nothing_is_changed_after_a_failed_write(lab):
     program = """
     def then(change):
@@ -54,8 +80,10 @@ def test_a_failed_write_stops_a_submission(lab):
     def move():
         write("empty", "copy"), on(2, os.remove, "only")
     assert "No space left" in error_on(1, move) and read("only") == original
+    error_on(1, lambda: (write("empty", "copy"), os.remove("only")))
+    assert read("only") == original
     """
-    on_full_disk(lab, "children", program)
+    beside_full_disk(lab, "children", program)
 
 
 def test_of_many_quick_tasks_exactly_those_fail_whose_writes_do(lab):
@@ -76,7 +104,7 @@ def test_of_many_quick_tasks_exactly_those_fail_whose_writes_do(lab):
         assert [outcome(future.result) for future in [pool.submit(save, n) for n in range(300)]] == expected
     assert all(read(f"{project}/{n}") == "text" for n in range(300) if n % 7)
     """
-    on_full_disk(lab, "many", program)
+    beside_full_disk(lab, "many", program)
 
 
 def test_a_task_can_remove_the_file_that_it_has_failed_to_write(lab):

@@ -201,6 +201,11 @@ def test_the_changes_that_follow_a_failed_write_are_refused(export):
     assert export.read(path) == b"public"
 
 
+def test_hosts_learn_that_a_worker_uses_the_disk_directly(export):
+    assert export.ask(["begin", 1]) == [["reply", 1, False]]
+    assert export.ask(["direct", 0], ["begin", 2]) == [["direct"], ["reply", 2, True]]
+
+
 def test_too_many_directories_are_refused(tmp_path):
     with pytest.raises(ConfigError, match="name one that contains them"):
         settings.describe([tmp_path] * (settings.DIRECTORIES_MAX + 1))

@@ -15,7 +15,7 @@ from zmesh import _system
 from zmesh._core.roles.shares import Shares
 from zmesh._core.timers import Timers
 from zmesh._runtime.host.poller import Poller
-from zmesh._runtime.share import settings
+from zmesh._runtime.share import protocol, settings
 from zmesh._runtime.share.channel import CONTROL, Channel
 from zmesh._runtime.share.control import Control
 from zmesh._runtime.share.settings import Order, View
@@ -102,6 +102,8 @@ class Agents:
             then(_ENDED)
             return
         if job[:NODE_ID_BYTES] == self._node or config.get("files") == _system.file_view_id():
+            if job[:NODE_ID_BYTES] != self._node:
+                self._send(job, job[:NODE_ID_BYTES], protocol.encode([["direct", 0]]))
             then(View())
             return
         try:

@@ -109,6 +109,7 @@ class Mounter:
                 "error": self._calls.on_error,
                 "forward": self._blocks.on_forward,
                 "outdate": self._outdate,
+                "direct": lambda: setattr(self._listings, "has_local_workers", True),
             }
             for name, *fields in protocol.decode(frame, protocol.TO_MOUNT):
                 if name == "block":
@@ -140,6 +141,8 @@ class Mounter:
         beginning = self._calls.call("begin")
         beginning.then(lambda: setattr(self._listings, "has_local_workers", beginning.value))
         roots = [root for root, stamp in share.roots.items() if not await self._is_same(root, stamp)]
+        if len(roots) < len(share.roots):
+            self._calls.notify("direct")
         targets = {root: root for root in roots} | {
             alias: real for alias, real in share.aliases.items() if os.path.realpath(alias) != os.path.realpath(real)
         }

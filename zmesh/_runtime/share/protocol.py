@@ -43,6 +43,7 @@ _OPERATIONS: Schema = {
     "survey": (_LIST, _INT),
     "pack": (_PATH, _LIST, _BYTES, _BOOL),
     "publish": (),
+    "direct": (),
     "outdated": (_INT,),
     "access": (_PATH, _INT),
     "entries": (_INT, _PATH, _BOOL),
@@ -73,12 +74,12 @@ CHANGES: Schema = {
     "create": (_INT, _PATH, _INT, _INT),
     "flush": (_INT,),
     "replace": (_PATH, _PATH),
-    "adjust": (_TARGET, _OPTIONAL, _TIME, _TIME),
+    "chmod": (_TARGET, _INT),
     "write": (_INT, _OPTIONAL, _BYTES),
     "patch": (_INT, _INT, _BYTES, _BYTES),
 }
 # The failure of one of these ends its sequence.
-CONFIRMED_LATE = ("create", "write", "patch", "flush", "replace", "adjust")
+CONFIRMED_LATE = ("create", "write", "patch", "flush", "replace", "chmod")
 TO_EXPORT: Schema = {
     **{name: (_INT, *types) for name, types in _OPERATIONS.items()},
     **{name: (_INT, _INT, *types) for name, types in CHANGES.items()},
@@ -87,6 +88,7 @@ TO_MOUNT: Schema = {
     "reply": (_INT, (list, bytes, bool, NoneType)),  # (request, value)
     "error": (_INT, (str,), (str,), _BOOL),  # (request, name of the error number, note, whether it fails the task)
     "outdate": (_INT,),  # (notice); see export/leases.py
+    "direct": (),  # some workers do not go through the export
     "forward": (_BYTES, _BYTES),  # (name, node): send this block to that node
     "block": (_BYTES, (bytes, NoneType)),  # (name, sealed data), from another host
 }
@@ -152,6 +154,7 @@ class Listed(NamedTuple):
     removed: list[bytes] | None  # None stands for all names
     newest_ns: int  # the time of the latest change in it
     is_writable: bool
+    has_room: bool  # whether its disk is far from full
     special: str  # a regular expression for the paths in it that may be hidden, or cannot be changed
 
 

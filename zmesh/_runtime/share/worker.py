@@ -136,12 +136,12 @@ class Shared:
         self._ask(Status.ACTOR)
 
     def before_submission(self) -> None:
-        """Wait for the writes of a task, which the task or call that it submits must see.
+        """Wait for this worker's writes, which the task or call that it submits must see.
 
         Raises:
-            OSError: One has failed.
+            OSError: One of a task has failed. An actor learns of that from `close`.
         """
-        if not self._is_actor and (failure := self._ask(Status.SETTLE)):
+        if (failure := self._ask(Status.SETTLE)) and not self._is_actor:
             raise OSError(*msgpack.unpackb(failure))
 
     def begin_task(self, oldest_s: float = inf) -> None:

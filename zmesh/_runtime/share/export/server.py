@@ -77,12 +77,20 @@ class Server:
                 self._end(node)
                 self._sessions[node] = Session(node, self._tree, self._files)
                 self._reply(node, ["reply", number, self._has_local_workers])
+            elif name == "direct":
+                self._note_local_workers()
             elif node in self._sessions:
                 self._handle(node, name, number, arguments, now)
             if name in _CHANGE_DIRECTORIES:
                 self._tree.leave()
         if requests and node not in self._sessions:
             self._send(node, b"")
+
+    def _note_local_workers(self) -> None:
+        if not self._has_local_workers:
+            self._has_local_workers = True
+            for node in self._sessions:
+                self._reply(node, ["direct"])
 
     def poll(self, now: float) -> float | None:
         """Send what is ready. Return the seconds after which to call this again, or None."""

@@ -101,9 +101,9 @@ class Session:
                 os.utime(name, None, dir_fd=parent, follow_symlinks=False, **explicit)
         return self.stat(target)
 
-    def adjust(self, target: int | bytes, mode: int | None, *times: Time) -> Attributes:
+    def chmod(self, target: int | bytes, mode: int) -> Attributes:
         """Like `change`, for a host that has not waited."""
-        return self.change(target, None, mode, *times)
+        return self.change(target, None, mode, None, None)
 
     def _truncate(self, target: int | bytes, size: int) -> None:
         if isinstance(target, int):
@@ -221,8 +221,10 @@ class Session:
         """Open or create a file, and return what `refresh` does."""
         self._tree.refuse_roots(path)
         self.close(handle)
-        file = self._open[handle] = self._files.open(path, _native(flags), mode & _FILE_MODES, inode)
-        if flags & protocol.TRUNCATE and (inode is not None or os.fstat(file.fd).st_size):
+        truncates_at_once = inode is None and flags & protocol.TRUNCATE and flags & protocol.WRITE
+        native = _native(flags) | (os.O_TRUNC if truncates_at_once else 0)
+        file = self._open[handle] = self._files.open(path, native, mode & _FILE_MODES, inode)
+        if flags & protocol.TRUNCATE and not truncates_at_once and (inode is not None or os.fstat(file.fd).st_size):
             self._truncate(handle if flags & protocol.WRITE else path, 0)
         file.is_written = bool(flags & protocol.TRUNCATE)
         return self._files.refresh(file)

@@ -30,6 +30,7 @@ from zmesh._runtime.share.protocol import (
     error_of,
 )
 
+ROOM_BYTES_MIN, ROOM_FILES_MIN = 1 << 30, 100_000  # far more than hosts can write before they ask again
 _ENCODING = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
 
@@ -42,7 +43,7 @@ class Surveys:
         self._sent: OrderedDict[int, dict[bytes, bytes]] = OrderedDict()  # the latest listings, by token
         self._sent_entries = 0
 
-    def look(self, path: bytes) -> tuple[int, Attributes | None, bool, str]:
+    def look(self, path: bytes) -> tuple[int, Attributes | None, bool, bool, str]:
         """Return the time, the status of a path if it exists, and the fields of `Listed` that concern a creation."""
         now_ns, attributes = time.time_ns(), None
         parent, _ = self._tree.parent(path)
@@ -52,7 +53,7 @@ class Surveys:
             if error.errno != errno.ENOENT or isinstance(error, ExplainedError):
                 raise
         is_writable = os.access(b".", os.W_OK, dir_fd=parent)
-        return now_ns, attributes, is_writable, self._tree.special_paths(os.path.dirname(path))
+        return now_ns, attributes, is_writable, _has_room(parent), self._tree.special_paths(os.path.dirname(path))
 
     def survey(self, directories: list[Any], room: int) -> tuple[int, list[Listed | int]]:
         """List directories, each given as (path, token of the host's listing), until there is no room for more entries.
@@ -84,12 +85,12 @@ class Surveys:
                 return max(room + 1, min(2 * room, ENTRIES_MAX)), room
             special = tree.special_paths(path)
             entries, newest_ns = self._examine(fd, path, names, re.compile(special) if tree.has_rules(path) else None)
-            is_writable = os.access(b".", os.W_OK, dir_fd=fd)
+            is_writable, has_room = os.access(b".", os.W_OK, dir_fd=fd), _has_room(fd)
         finally:
             os.close(fd)
         new_token, changed, removed = self._compare(token, entries)
         newest_ns = max(newest_ns, attributes.changed_ns)
-        return Listed(attributes, new_token, changed, removed, newest_ns, is_writable, special), len(names)
+        return Listed(attributes, new_token, changed, removed, newest_ns, is_writable, has_room, special), len(names)
 
     def _examine(
         self, fd: int, path: bytes, names: list[bytes], special: re.Pattern[str] | None
@@ -163,3 +164,11 @@ class Surveys:
             return data, (attributes.stamp, is_tracked)
         finally:
             self._files.close(file)
+
+
+def _has_room(directory: int) -> bool:
+    with contextlib.suppress(OSError):
+        space = os.fstatvfs(directory)
+        has_inodes = space.f_favail >= ROOM_FILES_MIN or not space.f_files
+        return has_inodes and space.f_bavail * space.f_frsize >= ROOM_BYTES_MIN
+    return False

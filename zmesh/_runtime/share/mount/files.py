@@ -184,7 +184,8 @@ class Files:
     def _open_late(self, node: Node, handle: int, flags: int, worker: Worker, thread: int) -> bytes:
         """Treat the opening of a file as its first write."""
         assert node.parent is not None
-        if flags & TRUNCATE:
+        if flags & TRUNCATE or not node.attributes.inode:
+            node.reshaped_s, node.written_end = self._calls.moment(), 0
             node.assume(node.attributes._replace(size=0, modified_ns=self._listings.export_ns()))
         node.contents = Contents()
         body = self._add(handle, node, flags, worker, thread)
@@ -215,7 +216,7 @@ class Files:
         if not node.attributes.size:  # or another machine has created it since the lookup
             node.maker = node.creator = worker.task
         body = self._add(handle, node, flags, worker, request.thread)
-        node.files[handle].is_unpublished = True
+        node.files[handle].is_unpublished, node.may_be_lock = True, bool(flags & EXCLUSIVE)
         return node, body
 
     def _create_late(
@@ -263,6 +264,8 @@ class Files:
         file = node.files[handle]
         await self._locks.release_owner(file, owner)
         is_awaited = file.worker.is_actor or file.has_locked or file.unflushed_bytes >= AWAITED_BYTES_MIN
+        if file.last_write is not None and not self._listings.of(node.parent or node).has_room:
+            is_awaited = True  # the program may go on to delete the original on its own disk
         await self._confirm(file, waits=is_awaited, publishes=file.worker.is_actor)
 
     async def fsync(self, node: Node, request: Request) -> None:
@@ -273,7 +276,7 @@ class Files:
         if await file.is_orphan(self._calls):
             return
         syncing, file.is_unpublished = self._calls.call("fsync", file.handle), True
-        file.worker.outdated_s = self._calls.moment()
+        file.worker.outdated_s, file.node.is_synced = self._calls.moment(), True
         await self._confirm(file, waits=True, publishes=True)
         await syncing
 
@@ -310,7 +313,7 @@ class Files:
         """Read a range. It is short only at the end of the file."""
         handle, offset, size, flags = request.fields("=QQII")
         if node is self._nodes.status:
-            return await self.workers.read_status(handle, offset, request.thread)
+            return await self.workers.read_status(node, handle, offset, request.thread)
         file = node.files[handle]
         is_direct = file.is_direct and bool(flags & fuse.FOR_CALLER)  # or it is a page fault
         if node.twin is not None and not is_direct:
@@ -409,7 +412,7 @@ class Files:
             await self._await_window(file)
             part, position = data[start : start + step], None if is_append else offset + start
             self._send([file], len(part), "write", sequence, handle, position, part)
-            self._grow(node, len(part) + (node.attributes.size if position is None else position))
+            node.expect_write(position, len(part), self._listings.export_ns())
             if node.twin is not None and not file.is_direct:
                 node.twin.write(offset + start, part)
                 node.has_pages = True
@@ -422,12 +425,6 @@ class Files:
             if flags & os.O_DSYNC:  # the kernel does this only for writes through its cache
                 await self._sync(file)
         return struct.pack("=I4x", size)
-
-    def _grow(self, node: Node, end: int) -> None:
-        """Estimate the attributes after a write, until the export reports them."""
-        inode, mode, links, size, accessed_ns, _, _, is_own = node.attributes
-        now_ns = self._listings.export_ns()
-        node.assume(Attributes(inode, mode, links, max(size, end), accessed_ns, now_ns, now_ns, is_own))
 
     async def _write_back(self, file: File, offset: int, data: bytes, thread: int) -> None:
         """The kernel writes mapped pages back through any of a node's files, so they count for all of those."""

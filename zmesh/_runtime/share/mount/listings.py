@@ -16,6 +16,7 @@ import functools
 import re
 import stat
 from collections import OrderedDict, deque
+from collections.abc import Iterable
 from math import inf
 from typing import Any, NamedTuple
 
@@ -84,9 +85,10 @@ class Listing:
     failed_s: float = -inf  # when a survey has last failed
     survey: Future | None = None  # the latest
     is_writable: bool = False
+    has_room: bool = False
     special: str = ""  # see `Listed`
-    rules_s: float = -inf  # when these two were asked for
-    has_modes: bool = False  # whether a mode or time has been set in it, which not all file systems allow
+    rules_s: float = -inf  # when these three were asked for
+    has_modes: bool = False  # whether a mode has been set in it, which not all file systems allow
     is_being_read: bool = False  # whether the last file that was opened in it was small, and opened for reading
     packed: dict[bytes, Packed] = field(default_factory=dict)
     coming: dict[bytes, Future] = field(default_factory=dict)  # the outstanding pack of each name
@@ -200,6 +202,7 @@ class Listings:
         """Limit the memory after a listing has grown."""
         if len(listing.singles) > SINGLES_MAX or len(listing.packed) > len(listing.records) + SINGLES_MAX:
             listing.singles, listing.packed = {}, {}
+            listing.variants = {folded for name in listing.records if (folded := _fold(name)) != name}
             self.outdate()
         if listing.weight < 0:  # it has been evicted
             return
@@ -228,7 +231,7 @@ class Listings:
         """Ask the export for one name."""
         listing, reply = self.of(directory), self._calls.call("look", directory.place(name))
         try:
-            now_ns, fields, listing.is_writable, listing.special = await reply
+            now_ns, fields, listing.is_writable, listing.has_room, listing.special = await reply
         except ExplainedError as error:
             if error.fails_task:
                 raise
@@ -341,9 +344,12 @@ class Listings:
             listing.token, listing.partition = listed.token, None
             listing.variants.update(folded for name in listed.changed if (folded := _fold(name)) != name)
         listing.singles = {name: entry for name, entry in listing.singles.items() if entry.checked_s > asked_s}
-        listing.variants.update(folded for name in listing.singles if (folded := _fold(name)) != name)
+        names: Iterable[bytes] = listing.singles
+        if len(listing.variants) > 2 * len(listing.records) + len(listing.singles):  # most are of names that have gone
+            listing.variants, names = set(), [*listing.records, *listing.singles]
+        listing.variants.update(folded for name in names if (folded := _fold(name)) != name)
         listing.attributes, listing.count, listing.uses = Attributes(*listed.attributes), len(listing.records), 0
-        listing.is_writable, listing.special = listed.is_writable, listed.special
+        listing.is_writable, listing.has_room, listing.special = listed.is_writable, listed.has_room, listed.special
         listing.checked_s = listing.rules_s = asked_s
         if listing.attributes.links != 2:  # or it has no subdirectories, on most file systems
             self._note_nearby(listing)
@@ -406,7 +412,7 @@ class Listings:
         """Give a directory new times after a name was added or removed, since importers and others compare them."""
         changed_ns = max(self.export_ns(), directory.attributes.modified_ns + 1)
         directory.assume(directory.attributes._replace(modified_ns=changed_ns, changed_ns=changed_ns))
-        directory.changed_s = self._calls.moment()
+        directory.changed_s = directory.reshaped_s = self._calls.moment()
 
     def _enter(self, listing: Listing, name: bytes, entry: Entry) -> None:
         is_new = name not in listing.singles

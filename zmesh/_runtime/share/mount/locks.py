@@ -26,6 +26,7 @@ from zmesh._runtime.share.protocol import (
     READ,
     SHARED_LOCK,
     UNLOCK,
+    Attributes,
     ExplainedError,
     error_of,
     shown,
@@ -107,7 +108,7 @@ class Locks:
         handle, owner, start, last, kind, flags = request.fields("=4QI4xI")
         file, is_flock = node.files[handle], bool(flags & fuse.IS_FLOCK)
         lock = Lock(b"", owner, handle, kind, start, min(last + 1, END))
-        if await file.is_orphan(self._calls):  # it was replaced as it was opened, so only other readers can have it
+        if await file.is_orphan(self._calls) and not await self._open_successor(file):
             if kind == EXCLUSIVE_LOCK:
                 raise error_of(errno.ESTALE)
             self._listings.outdate_for(file.worker)
@@ -135,6 +136,21 @@ class Locks:
             await self._adopt(node, refreshing)
             if file.flags & APPEND and node.attributes.size:
                 await self._announce_size(node)
+
+    async def _open_successor(self, file: File) -> bool:
+        """The cache has provided a file that was already replaced. A lock is meant for the one that has the name."""
+        node = file.node
+        if len(node.files) > 1:
+            return False
+        try:
+            fields, _ = await self._calls.call("open", 0, file.handle, node.place(), READ, 0, None)
+        except OSError:
+            return False
+        file.data = file.attachment = None
+        node.assume(Attributes(*fields))
+        if file.handle not in node.files:  # its process was killed in the meantime
+            raise error_of(errno.EINTR)
+        return True
 
     async def _adopt(self, node: Node, refreshing: Future) -> None:
         node.refreshed(*await refreshing, asked_s=refreshing.asked_s)

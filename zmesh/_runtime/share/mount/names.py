@@ -86,6 +86,7 @@ class Names:
         reply = self._calls.call(operation, await self._admit(request), *arguments)
         self._listings.outdate_for(worker)
         node = self._nodes.found(parent, name, Attributes(*await reply), reply.asked_s, is_new=True)
+        node.may_be_lock = True
         self._listings.named(parent, name, node)
         self._listings.touch(parent)
         return self._entry(node)
@@ -202,8 +203,9 @@ class Names:
             return fuse.attributes_body(node.shown, self._owner)
         sequence = await self._admit(request, node if valid & fuse.SET_SIZE else None)
         listing = self._listings.of(node.parent or node)
-        if not valid & fuse.SET_SIZE and listing.has_modes and self._is_private(node, worker):
-            self._adjust_late(node, worker, *changes[1:])
+        # Setting the times waits, since `mv` does that before it deletes its source, perhaps on another disk.
+        if changes == [None, mode, None, None] and listing.has_modes and self._is_private(node, worker):
+            self._chmod_late(node, worker, mode)
             return fuse.attributes_body(node.shown, self._owner)
         if valid & fuse.SET_HANDLE and handle in node.files:
             node.files[handle].attach(self._calls)
@@ -222,7 +224,7 @@ class Names:
     @staticmethod
     def _is_private(node: Node, worker: Worker) -> bool:
         """Return whether nobody else can be counting on a file yet, so that its changes need not be waited for."""
-        is_file = stat.S_ISREG(node.attributes.mode) and node.attributes.is_own
+        is_file = stat.S_ISREG(node.attributes.mode) and node.attributes.is_own and not node.is_synced
         return is_file and node.creator is worker.task and node.is_attached and not worker.is_actor
 
     def _post(self, node: Node, worker: Worker, name: str, *arguments: object) -> Future:
@@ -230,10 +232,9 @@ class Names:
         reply.then(lambda: end_sequence(worker, sequence, node, reply.error) if reply.error else None)
         return reply
 
-    def _adjust_late(self, node: Node, worker: Worker, mode: Any, *times: Any) -> None:
-        self._post(node, worker, "adjust", _target(node), mode, *times)
-        if mode is not None:
-            node.assume(node.attributes._replace(mode=stat.S_IFREG | stat.S_IMODE(mode)))
+    def _chmod_late(self, node: Node, worker: Worker, mode: int) -> None:
+        node.reshaped_s = self._post(node, worker, "chmod", _target(node), mode).asked_s
+        node.assume(node.attributes._replace(mode=stat.S_IFREG | stat.S_IMODE(mode)))
         for file in node.files.values():
             file.is_untouched = False
         self._listings.changed(node)
@@ -320,6 +321,8 @@ class Names:
                 raise
             await self._calls.call("remove", 0, *arguments)  # it is what the task has failed to write
         self._take_name(parent, name, None)
+        if node is not None and node.may_be_lock:  # or other hosts would take it for held a little longer
+            self._calls.notify("publish")
 
     def _attach(self, node: Node | None) -> None:
         """Keep the open files of a node that is about to lose its name."""

@@ -13,6 +13,7 @@ import errno
 import itertools
 from collections.abc import Iterable
 from math import inf
+from typing import Any
 
 from zmesh._runtime.share.mount.calls import Calls, Future
 from zmesh._runtime.share.mount.host import Kernel
@@ -48,14 +49,18 @@ class Ordering:
         worker.changed_s = self._calls.now
         return worker.sequence
 
-    def post(self, node: Node, worker: Worker, name: str, *arguments: object, nbytes: int = 0) -> Future:
+    def post(self, node: Node, worker: Worker, name: str, *arguments: Any, nbytes: int = 0) -> Future:
         """Send a change of a file that nobody waits for, and whose reply is the file's attributes."""
         reply = worker.last_request = self._calls.post(name, *arguments, nbytes=nbytes)
         node.writes += 1
         node.changed_s = reply.asked_s
+        appended = len(arguments[-1]) if name == "write" and arguments[-2] is None else 0
 
         def confirmed() -> None:
             node.confirmed_writes += 1
+            node.appending_bytes -= appended
+            if node.writes == node.confirmed_writes:
+                node.written_end = 0
             if reply.error is None and name == "create":  # by path, so it may have found another file
                 node.assume(node.attributes._replace(inode=reply.value[0]))
             if reply.error is None and node.is_at(attributes := Attributes(*reply.value)):

@@ -52,6 +52,11 @@ class Node:
     is_exported: bool = True  # false above the shared directories
     checked_s: float = -inf  # when the export was asked for the attributes
     changed_s: float = -inf  # when this host has last changed them, which earlier requests cannot reflect
+    reshaped_s: float = -inf  # likewise, other than by a write
+    appending_bytes: int = 0  # of the writes that are not confirmed
+    written_end: int = 0  # of those that do not append
+    is_synced: bool = False  # whether `fsync` was called for it
+    may_be_lock: bool = False  # whether this host has created it exclusively
     provisional_inode: int = 0  # what is shown of a file that was created without waiting, for as long as it is open
     link: Future | None = None  # the latest request for the target of a symbolic link
     lookups: int = 0  # the kernel's references
@@ -109,9 +114,26 @@ class Node:
 
     def update(self, attributes: Attributes, asked_s: float) -> None:
         """Adopt what the export has reported, unless something later is known."""
-        if asked_s >= self.checked_s and asked_s >= self.changed_s:
-            self.assume(attributes)
-            self.checked_s = asked_s
+        if asked_s < self.checked_s or asked_s < self.reshaped_s:
+            return
+        if asked_s < self.changed_s:
+            if self.writes == self.confirmed_writes:
+                return
+            # Replies come in order, so it lacks exactly the writes that are unconfirmed.
+            size, own = max(attributes.size + self.appending_bytes, self.written_end), self.attributes
+            attributes = attributes._replace(size=size, modified_ns=own.modified_ns, changed_ns=own.changed_ns)
+        self.assume(attributes)
+        self.checked_s = asked_s
+
+    def expect_write(self, offset: int | None, nbytes: int, now_ns: int) -> None:
+        """Estimate the attributes after a write or an append that has been sent."""
+        inode, mode, links, size, accessed_ns, _, _, is_own = self.attributes
+        if offset is None:
+            self.appending_bytes += nbytes
+            size += nbytes
+        else:
+            self.written_end = max(self.written_end, offset + nbytes)
+        self.assume(Attributes(inode, mode, links, max(size, self.written_end), accessed_ns, now_ns, now_ns, is_own))
 
     def assume(self, attributes: Attributes) -> None:
         """Replace the attributes."""

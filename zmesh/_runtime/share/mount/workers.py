@@ -15,7 +15,7 @@ from zmesh._runtime.share.mount.calls import Calls
 from zmesh._runtime.share.mount.host import Kernel, Supervisor
 from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.order import Ordering
-from zmesh._runtime.share.mount.records import File, Task, Ticket, Worker
+from zmesh._runtime.share.mount.records import File, Node, Task, Ticket, Worker
 from zmesh._runtime.share.protocol import READ, shown
 from zmesh._runtime.share.settings import Status
 
@@ -62,7 +62,7 @@ class Workers:
             del self._workers[pid]
             self._calls.hurry()
 
-    async def read_status(self, handle: int, offset: int, thread: int) -> bytes:
+    async def read_status(self, node: Node, handle: int, offset: int, thread: int) -> bytes:
         """Do what a worker asks for."""
         worker = self._workers[self._pids[handle]]
         if offset in (Status.CONFIRM, Status.FINISH, Status.HAND_OVER):
@@ -82,7 +82,7 @@ class Workers:
         if offset == Status.NEWS:
             self._listings.outdate_for(worker)
         elif offset == Status.SETTLE:
-            return await self._settle(worker)
+            return await self._settle(worker, node)
         elif offset == Status.ACTOR:
             worker.is_actor = True
         elif offset == Status.BEGIN:
@@ -114,7 +114,8 @@ class Workers:
         self._order.restart(worker)
         return sequence
 
-    async def _settle(self, worker: Worker) -> bytes:
+    async def _settle(self, worker: Worker, status_file: Node) -> bytes:
+        await self._order.write_back(worker, status_file)
         await self._await_last_request(worker)
         if worker.failure is None or worker.is_told:
             return b""
