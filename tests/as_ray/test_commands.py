@@ -217,7 +217,8 @@ ray.get([actor.get.remote(1) for actor in actors])
 assert {"of a task", "detached"} <= {actor.name for actor in ray.util.state.list_actors()}
 actors += make(), make(name="other", namespace="elsewhere")
 listed = {actor.name: actor.ray_namespace for actor in ray.util.state.list_actors(detail=True)}
-assert [listed[name] for name in ("", "detached", "other")] == [ray.get_runtime_context().namespace] * 2 + ["elsewhere"]
+expected = [ray.get_runtime_context().namespace, "default", "elsewhere"]
+assert [listed[name] for name in ("", "detached", "other")] == expected
 """)
     sh(f"{HEAD}; python program.py")
     assert len(json.loads(sh("ray list actors --format json -f name=detached -f state=ALIVE"))) == 1

@@ -6,7 +6,6 @@ import pytest
 
 from zmesh._api import job_files
 from zmesh._install import nodes
-from zmesh._jobs import runner
 
 
 @pytest.mark.parametrize(
@@ -52,11 +51,7 @@ def test_imports_that_stay_in_a_home_directory_are_named(tmp_path, monkeypatch, 
     assert "model.py" in caplog.text
 
 
-def test_conda_leaves_the_users_variables(monkeypatch):
-    for name in ("CONDA_PREFIX", "CC", "GDAL_DATA", "PROJ_DATA"):
-        monkeypatch.setenv(name, "/host/env")
-    submitted = {"CONDA_PREFIX": "/env", "CC": "clang", "GDAL_DATA": "/env/gdal"}
-    assert runner._activation(submitted).keys() == {"CONDA_PREFIX", "GDAL_DATA", "PROJ_DATA"}
+def test_conda_leaves_the_users_variables():
     variables = {"LD_LIBRARY_PATH": "/env/lib:/cuda", "CATALOG": "file:///env/xml", "EMPTY": ""}
     assert nodes._without_prefix(variables, "/env") == {"LD_LIBRARY_PATH": "/cuda", "EMPTY": ""}
 

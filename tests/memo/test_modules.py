@@ -8,8 +8,6 @@ import pytest
 
 from zmesh._memo.calls import digests_of
 
-pytestmark = pytest.mark.expects_warnings("program.module_variable")
-
 FILES = {
     "late.py": "from tools import deep\nRATE = {late}\nclass Unused:\n    pass\n",
     "tools/__init__.py": "",

@@ -133,16 +133,18 @@ def interrupt():  # as the button does
 def stay():
     try:
         pathlib.Path("began").touch()
-        time.sleep(600)
-    finally: pathlib.Path("ended").touch()
+        while not pathlib.Path("go").exists(): time.sleep(0.01)
+    except KeyboardInterrupt: return
+    pathlib.Path("ended").touch()
 threading.Thread(target=interrupt).start()
-zmesh.get(stay.remote())
+zmesh.get(ref := stay.remote())
 """
+LATER = 'pathlib.Path("go").touch(); zmesh.get(ref)'
 
 
 @pytest.mark.slow
-def test_a_notebook_shows_reprs_and_progress_bars_and_cancels_tasks_when_interrupted(tmp_path: pathlib.Path) -> None:
-    states, bar, long = cells = [nbformat.v4.new_code_cell(source) for source in (STATES, BAR, LONG)]
+def test_a_notebook_shows_reprs_and_progress_bars_and_keeps_tasks_when_interrupted(tmp_path: pathlib.Path) -> None:
+    states, bar, long, _ = cells = [nbformat.v4.new_code_cell(source) for source in (STATES, BAR, LONG, LATER)]
     resources = {"metadata": {"path": str(tmp_path)}}
     notebook = nbformat.v4.new_notebook(cells=cells)
     nbclient.NotebookClient(

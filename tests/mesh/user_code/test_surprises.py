@@ -145,11 +145,19 @@ assert zmesh.get(refs) == expected
 """)
 
 
-def test_a_change_of_directory_by_c_code_applies_at_once_in_a_long_burst(run):
+def test_change_of_directory_by_c_code_raises_only_if_tasks_of_a_burst_may_have_missed_it(run):
     assert not run(f"""{C_CHDIR}
-refs = [task.remote() for _ in range(5000)]
+import pytest
+from zmesh._runtime.program import working_directory
+working_directory.INTERVAL_S = 1000
+refs = [task.remote() for _ in range(3)]
 move()
-assert zmesh.get(task.remote()) == os.getcwd() != zmesh.get(refs)[-1]
+with pytest.raises(zmesh.exceptions.LocalProtocolError, match="without os.chdir"):
+    zmesh.get(refs)
+zmesh.get(refs)
+for _ in range(2):
+    assert zmesh.get(task.remote()) == os.getcwd()
+    move()
 """)
 
 

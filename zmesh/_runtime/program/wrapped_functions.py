@@ -71,8 +71,11 @@ def restore() -> None:
 def _wrapper_of(original: Callable[..., Any], module: str) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if is_chdir := original.__name__.endswith("chdir"):
+            working_directory.end_burst()
         result = original(*args, **kwargs)
-        if original.__name__.endswith("chdir"):
+        if is_chdir:
+            working_directory.accept()
             for callback in after_chdir:
                 callback()
         notebook.invalidate()

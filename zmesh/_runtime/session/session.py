@@ -19,7 +19,7 @@ from zmesh._core.roles.client import ClientCore
 from zmesh._options.limits import DEFAULT_NAMESPACE
 from zmesh._runtime.host.interrupts import DEFERRED, run_deferred
 from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
-from zmesh._runtime.program import ray_mode
+from zmesh._runtime.program import ray_mode, working_directory
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
 from zmesh._runtime.session import active
@@ -217,6 +217,8 @@ class Session:
         # A timeout of 0 sets no deadline for transfers: objects that are already ready on other hosts are still copied
         # to this host, however long that takes.
         deadline = monotonic() + timeout if timeout else None
+        if working_directory.has_unchecked_calls:
+            working_directory.end_burst()
         pending = [entry for entry in entries if entry.status == PENDING]
         if len(pending) == 1 and len(entries) == 1 and timeout is None:
             self._wait_one(pending[0])
