@@ -767,7 +767,7 @@ for wait in (
     lambda: next(two.remote()),
     lambda: zmesh.wait([two.remote()]),
 ):
-    go = os.path.abspath(os.urandom(8).hex())
+    go = f"{__file__}.{os.urandom(8).hex()}"
     more = one.remote()
     try:
         wait()
