@@ -150,7 +150,7 @@ print(json.dumps([*found, dataset.sum("id"), len(sent_files._stored) - count]))
     assert found == [4950] * 6 + [1, 32, 1, 32, 32, 32, 0]
 
 
-@pytest.mark.expects_warnings("files.written_outside", "tune.files_on_host")
+@pytest.mark.expects_warnings("files.written_outside")
 def test_trials_run_where_the_experiment_directory_cannot_be_created(run):
     found, errors = run("""
 from zmesh import tune
@@ -167,24 +167,22 @@ for top in own, shared:
     found.append([[result.checkpoint.to_dict()["x"] for result in results], len(list(top.rglob("notes.txt")))])
 print(json.dumps(found))
 """)
-    assert found == [[[0, 1, 2, 3], 0], [[0, 1, 2, 3], 4]]
-    assert errors.count("such as notes.txt, stay in") == 1
-    assert "notes.txt was written" not in errors
-    assert "/home/zmesh_results/search on the host host-1" in errors
+    assert found == [[[0, 1, 2, 3], 4]] * 2
+    assert "notes.txt" not in errors
 
 
-@pytest.mark.expects_warnings("files.written_outside", "tune.files_on_host")
+@pytest.mark.expects_warnings("files.written_outside")
 def test_an_old_database_does_not_make_the_experiment_directory_pass_for_shared(run):
-    _, errors = run("""
+    found, _ = run("""
 from zmesh import tune
 
 zmesh.get(write_there.remote(own / "other", ""))
 zmesh.get(write_there.remote(own / "search" / "study.db", ""))
 trial = lambda config: {"x": pathlib.Path("notes.txt").write_text("")}
 tune.Tuner(trial, run_config=tune.RunConfig(name="search", storage_path=own)).fit()
-print(json.dumps(None))
+print(json.dumps(len(list(own.rglob("notes.txt")))))
 """)
-    assert "such as notes.txt, stay in" in errors
+    assert found == 1
 
 
 @pytest.mark.expects_warnings("tune.failed_trials")

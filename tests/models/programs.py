@@ -20,7 +20,7 @@ RATE = 0.1
 
 
 def sentences():
-    return Path("sentences.csv").read_text().splitlines()[1:]
+    return Path(os.environ.get("TUNE_ORIG_WORKING_DIR", ""), "sentences.csv").read_text().splitlines()[1:]
 
 
 def tokenize(texts):

@@ -35,7 +35,7 @@ def expected(model, tmp_path_factory):
     return results_of(Project(tmp_path_factory.mktemp("plain"), "one host"), "plain", *STEPS)
 
 
-@pytest.mark.expects_warnings("files.several_versions", "tune.shared_path")  # the trials save to out/
+@pytest.mark.expects_warnings("files.several_versions")
 @pytest.mark.parametrize("place", PLACES)
 def test_two_runs_in_one_directory_have_the_plain_results(model, expected, tmp_path, place):
     project = Project(tmp_path, place, **model[1])

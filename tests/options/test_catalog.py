@@ -98,7 +98,6 @@ SETTERS = {
     "PopulationBasedTraining": lambda name: tune.schedulers.PopulationBasedTraining(
         custom_explore_fn=dict, **{name: False}
     ),
-    "RunConfig": lambda name: tune.RunConfig(**{name: tune.SyncConfig(sync_artifacts=True)}),
     "ExecutionResources": lambda name: limit_data(**{name: 1}),
 }
 

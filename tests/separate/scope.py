@@ -194,10 +194,6 @@ EXPECTED_WARNINGS = {
     "map.host_left_out": WITH_LOCAL_INPUTS,
     "map.running_here": WITH_LOCAL_INPUTS,
     "files.invalid_path": ("tests/cli/test_map.py::test_jobs_run_in_a_directory_whose_name_is_not_utf8",),
-    "tune.files_on_host": (
-        "tests/tune/test_processes.py::test_a_trial_runs_in_its_own_directory",
-        f"{EXAMPLE}[tune_over_train]",  # the checkpoints of its trainers
-    ),
     "train.restart": (f"{EXAMPLE}[train_restart]",),  # it kills a rank
     "files.shell_variable": tuple(  # they set PYTHONHASHSEED for the program alone
         f"tests/memo/test_calls.py::test_{name}"

@@ -199,7 +199,7 @@ class Checkpoint:
         elif self._files and (self._path is None or not os.path.isdir(self._path)):
             yield from map(api.get, self._files)
         else:
-            yield from _group_into_pieces(_read_chunks(Path(self.path)))
+            yield from _group_into_pieces(_read_chunks(Path(self.path), files_below(self.path, follow_links=True)))
 
     def shared(self, replicas: int = 1) -> "Checkpoint":
         """Return a checkpoint whose files are in the object store, where any host can read them.
@@ -397,9 +397,17 @@ def _link_or_copy(source: str, target: str) -> None:
         shutil.copy2(source, target)
 
 
-def _read_chunks(root: Path) -> Iterator[tuple[tuple[str, int], Any]]:
-    """Yield ((file name, offset), content) for the files in a directory, in chunks of up to PIECE_BYTES."""
-    for file in (root / name for name in files_below(root, follow_links=True)):
+def snapshot_files(root: str, names: Iterable[str]) -> Checkpoint:
+    """Put some files of a directory into the object store. `to_directory` of the result writes them on any host."""
+    checkpoint = Checkpoint("")
+    checkpoint._path = None
+    checkpoint._files = [api.put(piece) for piece in _group_into_pieces(_read_chunks(Path(root), names))]
+    return checkpoint
+
+
+def _read_chunks(root: Path, names: Iterable[str]) -> Iterator[tuple[tuple[str, int], Any]]:
+    """Yield ((file name, offset), content) for some files in a directory, in chunks of up to PIECE_BYTES."""
+    for file in (root / name for name in names):
         size = file.stat().st_size
         with file.open("rb") as source:
             for offset in range(0, max(size, 1), PIECE_BYTES):

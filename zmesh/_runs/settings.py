@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from itertools import chain, count
 from typing import Any, Literal
 
-from zmesh._base.log import warn
 from zmesh._base.urls import join, redacted_repr
 from zmesh._base.validation import check_integer
 from zmesh._runs.metrics import MISSING, keys, lookup, score
@@ -100,16 +99,10 @@ class CheckpointConfig:
 
 
 class SyncConfig:
-    """Ray's settings for uploads, which are ignored with a warning. Checkpoints are always synced."""
+    """Ray's settings for uploads. They are not needed: a trial's checkpoints and files always reach the driver."""
 
     def __init__(self, **settings: object) -> None:
         self.settings = settings
-        for name in settings:
-            warn(
-                "tune.ignored_option",
-                f"SyncConfig({name}=...) has no effect: checkpoints are always synced, and other files that a trial "
-                "writes on another host stay there",
-            )
 
 
 @dataclass

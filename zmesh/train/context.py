@@ -7,7 +7,7 @@ a training run, a script acts as the only rank, or as one of torchrun's ranks.
 import os
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +17,6 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.metrics import plain
 from zmesh.exceptions import ArgumentError, ConfigError
 from zmesh.train._execution.checkpoint_names import check_name
-from zmesh.train._execution.trial_files import TrialFiles
 from zmesh.train._execution.worker_group import REPORT, RankReport
 from zmesh.tune import reporting
 
@@ -77,7 +76,6 @@ class TrainSession:
     """
 
     is_actor = False
-    _files: TrialFiles | None = None  # set in the ranks of a Tune trial
 
     def __init__(
         self,
@@ -171,16 +169,11 @@ def report(
         return
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
         checkpoint = None  # commonly, every rank passes a directory but only rank 0 writes to it
-    files = session._files
     if checkpoint is not None:
-        path = None if checkpoint._was_received else checkpoint._path
-        with files.copying(path) if files and path else nullcontext():
-            if session.lend_dir and not checkpoint.is_shared:
-                checkpoint = checkpoint.lent(session.lend_dir)
-            else:
-                checkpoint = checkpoint.shared(session.replicas)
-    if files is not None:
-        files.flush()
+        if session.lend_dir and not checkpoint.is_shared:
+            checkpoint = checkpoint.lent(session.lend_dir)
+        else:
+            checkpoint = checkpoint.shared(session.replicas)
     rank_report = RankReport(plain(dict(metrics)), checkpoint, checkpoint_dir_name)
     session.checkpoint = session.collective_call(REPORT, rank_report) or session.checkpoint
 

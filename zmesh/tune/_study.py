@@ -7,7 +7,7 @@ it directly.
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from math import inf
 from typing import Any, NamedTuple
 
@@ -331,16 +331,6 @@ class Study:
 
     def on_not_started(self, trial: Trial) -> None:
         """Record that a trial was assigned but never started."""
-        self._retry(trial)
-
-    def on_conflict(self, trial: Trial) -> None:
-        """Record that another trial has overwritten a file of this one. From now on, trials run one at a time."""
-        self.rules = replace(self.rules, concurrent=1)
-        if self.closing:
-            self.on_stopped(trial)
-            return
-        if not self.rules.scheduler.pauses:  # it may have written the file before its checkpoint
-            trial.kept, trial.start = [], None
         self._retry(trial)
 
     def _retry(self, trial: Trial) -> None:

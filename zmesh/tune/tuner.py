@@ -3,6 +3,7 @@
 import os
 import sqlite3
 import sys
+import traceback
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -23,6 +24,7 @@ from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh._runs.types import FileSystem, Mode
 from zmesh.exceptions import ConfigError
 from zmesh.tune._execution.controller import TuneController
+from zmesh.tune._execution.host_folder import MISSING_INPUT
 from zmesh.tune._execution.invocation import wrap_trainable_class
 from zmesh.tune._storage.backups import has_backups
 from zmesh.tune._storage.credentials import storable_config, with_filesystem
@@ -386,9 +388,11 @@ class Tuner:
             raise errors[0]
         if errors and run.verbose:
             count = len(study.trials)
+            is_explained = MISSING_INPUT in "".join(traceback.format_exception(errors[0]))
             warn(
                 "tune.failed_trials",
-                f"{len(errors)} of {count} trials failed, the first with {errors[0]!r}; see results.errors",
+                f"{len(errors)} of {count} trials failed, the first with {errors[0]!r}; see results.errors"
+                + (f". {MISSING_INPUT}" if is_explained else ""),
                 key=folder,
             )
 

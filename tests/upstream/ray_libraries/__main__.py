@@ -113,7 +113,14 @@ def run_on_two_hosts(name):
                 raise JobError(f"`ray {words[0]}` has failed:\n{(done.stdout + done.stderr)[-5000:]}")
             return done.stdout
 
-        ray(0, "start", "--num-cpus=2", "--labels=trusted-network=true", "--head", f"--node-ip-address={hosts.address(0)}")
+        ray(
+            0,
+            "start",
+            "--num-cpus=2",
+            "--labels=trusted-network=true",
+            "--head",
+            f"--node-ip-address={hosts.address(0)}",
+        )
         ray(1, "start", "--num-cpus=2", "--labels=trusted-network=true", f"--address={hosts.address(0)}:6379")
         ray(0, "job", "submit", "--", "python", str(HERE / f"{name}_job.py"))
         tasks = json.loads(ray(0, "list", "tasks", "--format=json", "--limit=100000", "--filter=state=FINISHED"))

@@ -98,6 +98,8 @@ class TrainController:
         self._connects_ranks, self._listens_everywhere = worker.connects_ranks, worker.listens_everywhere
         self._placement_group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
+        self._trial_directory = ""
+        self._file_holders: list[Any] = []  # in a trial: one rank of each other node
         self._order_check = OrderCheck()
         self._calls: dict[ObjectRef[Any], int] = {}  # {pending call: rank}
         self._source_lines: dict[int, str] = {}  # {rank: the source line at which it was last seen busy}
@@ -126,6 +128,7 @@ class TrainController:
                     self._progress.update()
             if self._group.status == WorkerGroupStatus.FINISHED:
                 api.wait([self._ranks[0].close.remote()], timeout=STOP_TIMEOUT_S)
+            self._fetch_trial_files(self._file_holders)
         except BaseException:
             self._progress.hide()
             self._interrupt()
@@ -134,11 +137,21 @@ class TrainController:
             self._stop()
             self._progress.finish()
 
-    def _enter_trial(self) -> None:
-        """Tell the ranks that they belong to a Tune trial, if they do."""
-        if (trial := reporting.current) is not None and trial.chdir_setting != "0":
-            directory = trial.own_directory() if trial.chdir_setting == "1" else ""
-            api.get([rank.enter_trial.remote(directory) for rank in self._ranks])
+    def _enter_trial(self, processes: list[ProcessInfo]) -> None:
+        """Move the ranks to the directory of their Tune trial, if they belong to one that runs there."""
+        if (trial := reporting.current) is not None and trial.runs_in_directory:
+            self._trial_directory = trial.own_directory()
+            api.get([rank.enter_trial.remote(self._trial_directory) for rank in self._ranks])
+            by_node = {process.node: rank for process, rank in zip(processes, self._ranks, strict=True)}
+            by_node.pop(get_runtime_context().get_node_id(), None)
+            self._file_holders = list(by_node.values())
+
+    def _fetch_trial_files(self, ranks: list[Any]) -> None:
+        """Copy what ranks on other hosts have written into the trial's directory."""
+        for call in [rank.trial_files.remote() for rank in ranks]:
+            with suppress(ActorError, ObjectLostError):  # it has died, which the run reports
+                if (files := api.get(call)) is not None:
+                    files.to_directory(self._trial_directory)
 
     def _interrupt(self) -> None:
         """Interrupt all ranks and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
@@ -147,7 +160,10 @@ class TrainController:
             stops = {rank.stop.remote(): rank for rank in self._ranks}
             while stops and time.monotonic() < deadline:
                 for ref in api.wait(list(stops), timeout=TICK_S)[0]:
-                    kill(stops.pop(ref))  # ranks that wait for this one in a collective call get an error
+                    rank = stops.pop(ref)
+                    if rank in self._file_holders:
+                        self._fetch_trial_files([rank])
+                    kill(rank)  # ranks that wait for this one in a collective call get an error
 
     def _stop(self) -> None:
         """Kill all ranks and release their resources."""
@@ -218,7 +234,7 @@ class TrainController:
         shards = self._datasets.shards(len(processes), nodes=[process.node for process in processes])
         self._order_check = OrderCheck()
         if (processes[0].node, processes[0].pid) != own_process:
-            self._enter_trial()
+            self._enter_trial(processes)
         refs = []
         for actor, rank_info, process in zip(self._ranks, rank_infos(processes), processes, strict=True):
             # Under zmesh.testing.mesh(), ranks are threads of the caller, whose environment must not change.
@@ -324,10 +340,6 @@ class TrainController:
             elif event is EventKind.ORDER:
                 self._order_check.add(rank, *payload)
                 self._calls[self._ranks[rank].advance.remote()] = rank
-            elif event is EventKind.CLAIM:
-                if reporting.current is not None:
-                    reporting.current.claim(payload)
-                self._calls[self._ranks[rank].advance.remote((None,))] = rank
             elif event is EventKind.BUSY:
                 self._source_lines[rank] = payload
                 self._calls[self._ranks[rank].advance.remote()] = rank

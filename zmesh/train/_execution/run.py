@@ -18,7 +18,6 @@ from zmesh._runs.types import FileSystem
 from zmesh.exceptions import ConfigError
 from zmesh.train._execution.checkpoint_names import CHECKPOINTS, named_checkpoints, update_links
 from zmesh.train.callback import TrainRunContext
-from zmesh.tune import reporting
 from zmesh.tune._execution.session import checkpoint_of, metrics_of
 from zmesh.tune._storage.reader import open_experiment, read_checkpoint_config, read_trials
 from zmesh.tune._storage.study_db import StudyDB, archive_finished_run
@@ -100,8 +99,7 @@ class RunRecorder:
             raise ConfigError(f"{self.folder} contains a Tune experiment. Choose a different name for the training run")
         self._db.set_metadata(trainable=KIND, ended=False, prefix="", checkpoints=asdict(config.checkpoint_config))
         trial_checkpoint = get_checkpoint()
-        is_repeated = reporting.current is not None and reporting.current.is_repeated
-        trials = [] if trial_checkpoint is not None or is_repeated else self._db.load()
+        trials = [] if trial_checkpoint is not None else self._db.load()
         self.trial = trials[0] if trials else Trial(0, self.name, CHECKPOINTS, {}, repeats=True)
         self.trial.checkpoint = trial_checkpoint or self.trial.checkpoint or initial_checkpoint
         if self.trial.kept and config.verbose:

@@ -6,7 +6,6 @@ import os
 import socket
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -23,17 +22,12 @@ from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
 from zmesh.train._execution.order import Fingerprint
 from zmesh.train._execution.placement import ProcessInfo
-from zmesh.train._execution.trial_files import TrialFiles
 from zmesh.train._execution.worker_group import BROADCAST
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
-from zmesh.tune._execution.claims import Access
-from zmesh.tune._execution.host_folder import HostFolder
+from zmesh.tune._execution.host_folder import HostFolder, explain_missing_input
 
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
-CLAIM_POLL_S = 0.1
-# No claim is answered during a collective call, in which the other ranks may be waiting for this one's thread.
-CLAIM_PATIENCE_S = 10.0
 
 STOP = object()  # sent instead of a reply to interrupt a waiting rank
 
@@ -47,7 +41,6 @@ class EventKind(enum.Enum):
     BUSY = enum.auto()  # the function is still running; the payload is its current source line
     WAITING = enum.auto()  # the reply to `RankWorker.ping`
     ORDER = enum.auto()  # the payload is (dataset name, Fingerprint)
-    CLAIM = enum.auto()  # the payload is a list of `Access`, which awaits a reply; sent only in a Tune trial
 
 
 Event = tuple[EventKind, Any]  # (kind, payload)
@@ -63,24 +56,14 @@ class _ActorSession(TrainSession):
         self.events: SimpleQueue[Event] = SimpleQueue()
         self.replies: SimpleQueue[Any] = SimpleQueue()
         self.is_waiting = False
-        self._waiting_since = 0.0
-        self.is_stopping = False  # the controller answers no more events
         self.drain_delay: object = None  # keeps the handle of this host's `DrainDelay` actor alive
         self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
 
     def record_order(self, name: str, fingerprint: Fingerprint) -> None:
         self.events.put((EventKind.ORDER, (name, fingerprint)))
 
-    def announce(self, accesses: list[Access]) -> None:
-        """Wait until the controller permits file accesses. Any thread may call it."""
-        granted = threading.Event()
-        self.events.put((EventKind.CLAIM, (accesses, granted)))
-        while not (self.is_stopping or (self.is_waiting and time.monotonic() > self._waiting_since + CLAIM_PATIENCE_S)):
-            if granted.wait(CLAIM_POLL_S):
-                return
-
     def collective_call(self, call: str, argument: Any) -> Any:
-        self._waiting_since, self.is_waiting = time.monotonic(), True
+        self.is_waiting = True
         self.events.put((EventKind.COLLECTIVE, (call, argument)))
         reply = self.replies.get()
         self.is_waiting = False
@@ -116,8 +99,7 @@ class RankWorker:
         self._arguments = arguments
         self._error: BaseException | None = None
         self._has_started = False
-        self._is_in_trial = False
-        self._sent_claim: threading.Event | None = None
+        self._trial: tuple[HostFolder, str] | None = None  # with the trial's directory on this host
         self._test_listener: socket.socket | None = None
 
     def process_info(self) -> ProcessInfo:
@@ -148,15 +130,21 @@ class RankWorker:
         return network.first_unreachable(endpoints)
 
     def enter_trial(self, directory: str) -> None:
-        """Make this a rank of a Tune trial, and change to the trial's directory unless that is ""."""
-        self._is_in_trial = True
+        """Change to the directory of a Tune trial."""
         with contextlib.suppress(FileNotFoundError):  # the directory was deleted
             os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
-        if directory:
-            sys.path[:] = map(os.path.abspath, sys.path)
-            directory = HostFolder(os.path.dirname(directory)).locate(directory)
-            os.makedirs(directory, exist_ok=True)
-            os.chdir(directory)
+        sys.path[:] = map(os.path.abspath, sys.path)
+        folder = HostFolder(os.path.dirname(directory))
+        self._trial = _, directory = folder, folder.locate(directory)
+        os.makedirs(directory, exist_ok=True)
+        os.chdir(directory)
+
+    def trial_files(self) -> Checkpoint | None:
+        """Return the files in the trial's directory that only this host has."""
+        if self._trial is None:
+            return None
+        folder, directory = self._trial
+        return folder.files_to_send(directory)
 
     def begin(
         self,
@@ -194,39 +182,29 @@ class RankWorker:
         try:
             if self.prepare is not None:
                 self.prepare()
-            if self._is_in_trial:
-                session._files = TrialFiles(session.announce, getattr(self.function, "__globals__", {}))
             value = self.function(*self._arguments)
-            if session._files is not None:
-                session._files.flush()
             event = EventKind.RETURNED, value if session.rank_info.rank == 0 else None
         except BaseException as error:  # raised again by the method `error`
             self._error = error
+            if self._trial is not None:
+                explain_missing_input(error)
             event = EventKind.RETURNED if is_clean_exit(error) else EventKind.RAISED, None
-        session.is_stopping = True
         leave_session(session)
         session.events.put(event)
 
     def advance(self, reply: tuple[Any] | None = None) -> Event:
-        """Deliver the reply to a pending claim or collective call, if any, and return the rank's next event."""
-        if self._sent_claim is not None:
-            self._sent_claim.set()
-            self._sent_claim = None
-        elif reply is not None:
+        """Deliver the reply to a pending collective call, if any, and return the rank's next event."""
+        if reply is not None:
             self._session.replies.put(reply[0])
         try:
-            kind, payload = self._session.events.get(timeout=HEARTBEAT_S)
+            return self._session.events.get(timeout=HEARTBEAT_S)
         except Empty:
             return EventKind.BUSY, self._current_line()
-        if kind is EventKind.CLAIM:
-            payload, self._sent_claim = payload
-        return kind, payload
 
     def stop(self) -> None:
         """Raise KeyboardInterrupt in the training function, and return once its `finally` blocks have run."""
         if not self._has_started:
             return
-        self._session.is_stopping = True
         if self._session.is_waiting:
             self._session.replies.put(STOP)
         else:

@@ -36,9 +36,7 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Record the checkpoint files that exist already. Another host may write the new version of one."""
-        if args.save_strategy != "no" and (session := current()) is not None and session._files is not None:
-            session._files.write(_all_checkpoints(args.output_dir))  # the Trainer also deletes any of them
-        folders = glob.glob(_all_checkpoints(glob.escape(args.output_dir)))
+        folders = glob.glob(os.path.join(glob.escape(args.output_dir), f"{PREFIX_CHECKPOINT_DIR}-*"))
         self._earlier = frozenset(version for folder in folders for version in _versions(folder).values())
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -48,19 +46,12 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
             metrics |= log
         source = os.path.join(args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
         with tempfile.TemporaryDirectory() as folder:
-            try:
-                names = self._files_to_report(source)
-                for name in names:
-                    target = os.path.join(folder, self.CHECKPOINT_NAME, name)
-                    os.makedirs(os.path.dirname(target), exist_ok=True)
-                    shutil.copy2(os.path.join(source, name), target)
-            finally:
-                _check_other_trials(args.output_dir)
+            names = self._files_to_report(source)
+            for name in names:
+                target = os.path.join(folder, self.CHECKPOINT_NAME, name)
+                os.makedirs(os.path.dirname(target), exist_ok=True)
+                shutil.copy2(os.path.join(source, name), target)
             report(metrics, Checkpoint.from_directory(folder) if names else None)
-
-    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Check that no other trial has touched the checkpoints, from which the best model may have been loaded."""
-        _check_other_trials(args.output_dir)
 
     def _files_to_report(self, folder: str) -> set[str]:
         """Return the names of the files that this run has saved, and that no lower rank sees."""
@@ -72,15 +63,6 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
         by_rank: list[Any] = [None] * distributed.get_world_size()
         distributed.all_gather_object(by_rank, names)
         return names.difference(*by_rank[:rank])
-
-
-def _all_checkpoints(output_dir: str) -> str:
-    return os.path.join(output_dir, f"{PREFIX_CHECKPOINT_DIR}-*")
-
-
-def _check_other_trials(output_dir: str) -> None:
-    if (session := current()) is not None and session._files is not None:
-        session._files.read(_all_checkpoints(output_dir))
 
 
 def _versions(folder: str) -> dict[str, tuple[str, int]]:

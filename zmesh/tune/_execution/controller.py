@@ -32,7 +32,6 @@ from zmesh.exceptions import (
 )
 from zmesh.remote_function import remote
 from zmesh.tune._execution import resources
-from zmesh.tune._execution.claims import Claims
 from zmesh.tune._execution.session import (
     IDLE,
     PAUSED,
@@ -142,8 +141,6 @@ class TuneController:
         self._actor_class, self._extra_resources = remote(_slot_class_for(trainable)), trainable.resources
         if isinstance(self._extra_resources, dict):  # apply them once, because each copy of the class is pickled again
             self._actor_class, self._extra_resources = self._actor_class.options(**self._extra_resources), {}
-        self._claims = Claims(study.running)
-        self._repeated: set[str] = set()  # the IDs of trials that will start afresh after a conflict of claims
         marker = None
         if internal.may_use_other_hosts():
             with suppress(OSError):  # the database reports a directory that cannot be written
@@ -376,9 +373,6 @@ class TuneController:
         self._unsaved |= slot.trials
         self._should_save_soon = True
         slot.worked_s = 0.0
-        if repeated := self._repeated & slot.trials.keys():
-            self._repeated -= repeated
-            slot.actor.start_afresh.remote(frozenset(repeated))
         if self._deadline == inf:
             self._deadline = time.monotonic() + self._budget_s
         is_local = self._replicas == 1 and (slot.process or {}).get("hostname") == socket.gethostname()
@@ -407,31 +401,13 @@ class TuneController:
             self._handle_reply(self._calls[ref], ref)
             del self._calls[ref]
 
-    def _handle_conflict(self, slot: SlotState, trial_id: str, path: str, events: list[Event]) -> None:
-        """Kill a trial that is about to use another trial's file, and queue it to run alone."""
-        trial, self._can_batch = slot.trials.pop(trial_id), False
-        self._study.on_conflict(trial)
-        self._handle_events(slot, [event for event in events if event[0] != trial_id], RETIRED)
-        self._notify_end(trial)
-        if trial.is_finished():
-            self._finished.append(trial)
-        elif trial.checkpoint is None:
-            self._repeated.add(trial_id)
-        self._unsaved[trial_id] = trial
-        self._save()
-        self._progress.hide()
-        warn(
-            "tune.shared_path",
-            f"trials that run at the same time overwrite {path}. Those that would read back another's version start "
-            "again, and the search goes on with one at a time. Give each trial its own path, such as "
-            "tempfile.mkdtemp(), or set RAY_CHDIR_TO_TRIAL_DIR=1 to run each trial's ranks in its own directory. If "
-            "trials should read each other's versions, set it to 0",
-            key=self._db.folder,
-        )
-
     def _handle_reply(self, slot: SlotState, ref: ObjectRef[Any]) -> None:
         try:
             reply = api.get(ref)
+            if slot.process is not None:
+                events, state, files = reply
+                for trial_id, snapshot in files.items():
+                    snapshot.to_directory(slot.trials[trial_id].local_path)
         except Exception as error:  # includes a report that cannot be pickled, after which the slot is replaced
             slot.kill()
             if slot.process is None and not isinstance(error, ActorError):
@@ -443,11 +419,7 @@ class TuneController:
             self._handle_actor_death(slot, error)
             return
         if slot.process is not None:
-            events, state, claim = reply
-            if claim and (path := self._claims.apply(*claim)):
-                self._handle_conflict(slot, claim[0], path, events)
-            else:
-                self._handle_events(slot, events, state)
+            self._handle_events(slot, events, state)
             return
         node, process = reply
         if node not in self._addresses:
@@ -681,7 +653,6 @@ def _slot_class_for(trainable: TrainableSpec) -> type[Slot]:
     class TrialSlot(Slot):
         __preload__ = (Slot.__module__, *trainable.classes)  # imported once per host, for all workers
         function = staticmethod(trainable.function)
-        chdir_setting = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR", "")
 
     TrialSlot.__name__ = TrialSlot.__qualname__ = trainable.__name__  # the prefix of each line that a trial prints
     return TrialSlot

@@ -1,19 +1,24 @@
 """The experiment directory as one slot sees it, on a host that may not share the driver's.
 
 Such a host creates trial directories at the same path. If it cannot write there, for example because the path is in
-another user's home directory, it uses its default results directory. Only reports and checkpoints are sent to the
-driver, so the first trial that leaves other files on a host causes a warning.
+another user's home directory, it uses its default results directory. When a trial ends, the files in its directory
+are sent to the driver.
 """
 
 import contextlib
 import os
-import socket
+import stat
 
 from zmesh._api import internal
 from zmesh._base import stamps
-from zmesh._base.log import warn
+from zmesh._runs.checkpoints import Checkpoint, is_checkpoint_folder, snapshot_files
 from zmesh._runs.settings import RunConfig
 from zmesh.tune._storage.schema import FILE
+
+MISSING_INPUT = (
+    "A trial runs in its own directory, so use an absolute path for an input, or one below $TUNE_ORIG_WORKING_DIR, "
+    "which is your program's directory"
+)
 
 
 class HostFolder:
@@ -43,18 +48,20 @@ class HostFolder:
         """Translate the driver's path of a trial directory to this host's."""
         return self.path + directory.removeprefix(self._driver_path)
 
-    def warn_of_files(self, directory: str) -> None:
-        """Warn if a trial has left files that the driver cannot see."""
+    def files_to_send(self, directory: str) -> Checkpoint | None:
+        """Return the regular files in a trial's directory on this host, unless there are none that the driver lacks."""
         if self.is_shared:
-            return
-        names = sorted(name for _, _, names in os.walk(directory) for name in names)
-        names = [name for name in names if not name.startswith((".", FILE))]  # the records of a trainer in the trial
-        if not names:
-            return
-        warn(
-            "tune.files_on_host",
-            f"files that trials write to their directories, such as {names[0]}, stay in {self.path} on the host "
-            f"{socket.gethostname()}. To get them, put them in a checkpoint, or choose a storage_path that all hosts "
-            "share, as with ZMESH_SHARE",
-            key=f"{socket.gethostname()} {self.path}",
-        )
+            return None
+        names = []
+        for folder, subfolders, files in os.walk(directory):
+            if folder == directory:  # the driver decides which checkpoints are kept
+                subfolders[:] = [name for name in subfolders if not is_checkpoint_folder(name)]
+            paths = (os.path.join(folder, name) for name in files)
+            names += [os.path.relpath(path, directory) for path in paths if stat.S_ISREG(os.lstat(path).st_mode)]
+        return snapshot_files(directory, names) if names else None
+
+
+def explain_missing_input(error: BaseException) -> None:
+    """Add a note to the error of code that ran in a trial's directory, if a relative path may have caused it."""
+    if isinstance(error, FileNotFoundError) and not str(error.filename).startswith(os.sep):
+        error.add_note(MISSING_INPUT)

@@ -20,15 +20,11 @@ from zmesh._runs.checkpoints import Checkpoint, folder_name
 from zmesh._runs.metrics import MISSING, PLAIN, keys, lookup, plain
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import ArgumentError, StoreFullError
-from zmesh.tune._execution.claims import Access
 from zmesh.tune.reporting import TrialStopped
 
 # The states that a trial's thread signals to its slot; see `Slot.advance`.
 REPORTED, PAUSED, IDLE, RETIRED = "reported", "paused", "idle", "retired"
 UNSTOPPABLE = "unstoppable"  # the trial keeps catching TrialStopped
-CLAIMED = "claimed"  # a rank of the trial waits for permission to access files
-
-CLAIM_POLL_S = 0.1  # a thread can be interrupted only between waits
 
 # A stopped trial may still call `report`, for example in a `finally` block. After this many calls, it is assumed to
 # ignore TrialStopped, and its process is retired.
@@ -99,14 +95,6 @@ class TrialRequest(NamedTuple):
     checkpoint: Checkpoint | None = None
 
 
-class Claim(NamedTuple):
-    """File accesses for which a trial awaits the controller's permission. See `Claims`."""
-
-    trial_id: str
-    accesses: list[Access]
-    granted: threading.Event
-
-
 @dataclass(slots=True)
 class TrialSession:
     """The state of a running trial, shared by the trial's threads and its slot.
@@ -119,9 +107,7 @@ class TrialSession:
         replicas: The number of hosts that hold a copy of each checkpoint.
         lend_dir: The directory for lent checkpoints if all their readers are on this host, otherwise "".
         checkpoint_config: Which checkpoints the experiment retains.
-        claims: The claims that the slot has yet to send.
-        is_repeated: Whether it starts afresh after a conflict of claims, which a trainer inside it must do too.
-        chdir_setting: See `Slot`.
+        runs_in_directory: Whether the trial, and the ranks of a trainer inside it, run in its directory.
         decisions: From the controller: the iteration up to which the trial may continue, or None to stop it.
         rows: Reports that have not been sent to the controller.
         last: The latest report.
@@ -145,9 +131,7 @@ class TrialSession:
     replicas: int = 1
     lend_dir: str = ""
     checkpoint_config: CheckpointConfig = field(default_factory=CheckpointConfig)
-    claims: deque[Claim] = field(default_factory=deque)
-    is_repeated: bool = False
-    chdir_setting: str = "0"
+    runs_in_directory: bool = False
     decisions: "SimpleQueue[float | None]" = field(default_factory=SimpleQueue)
     rows: "deque[Row]" = field(default_factory=deque)
     last: Row | None = None
@@ -243,14 +227,6 @@ class TrialSession:
         """Queue the last report again with a checkpoint. It replaces the original."""
         if self.last is not None:
             self.rows.append(with_checkpoint(self.last, self._snapshot(checkpoint)))
-
-    def claim(self, accesses: list[Access]) -> None:
-        """Block until the controller permits file accesses. If it does not, it kills this process."""
-        claim = Claim(self.request.trial_id, accesses, threading.Event())
-        self.claims.append(claim)
-        self.signals.put(CLAIMED)
-        while not claim.granted.wait(CLAIM_POLL_S):
-            pass
 
     def take_rows(self) -> list[Row]:
         """Remove and return the unsent reports. Safe to call concurrently with `report`."""

@@ -15,24 +15,21 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._base.stamps import Stamp
-from zmesh._runs.checkpoints import LENT_DIR
+from zmesh._runs.checkpoints import LENT_DIR, Checkpoint
 from zmesh._runs.interrupt import has_deferred_interrupt, interrupt, is_clean_exit
 from zmesh._runs.settings import CheckpointConfig
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.exceptions import TuneError
+from zmesh.exceptions import MeshError, TuneError
 from zmesh.runtime_context import get_runtime_context
-from zmesh.tune._execution.claims import Access
-from zmesh.tune._execution.host_folder import HostFolder
+from zmesh.tune._execution.host_folder import HostFolder, explain_missing_input
 from zmesh.tune._execution.invocation import run_function
 from zmesh.tune._execution.log_files import LogFiles
 from zmesh.tune._execution.session import (
-    CLAIMED,
     IDLE,
     PAUSED,
     REPORTED,
     RETIRED,
     UNSTOPPABLE,
-    Claim,
     Row,
     TrialRequest,
     TrialSession,
@@ -47,7 +44,7 @@ TRIAL_THREAD_NAME = "trial"  # the name of the thread that runs trials
 ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
 
 Event = tuple[str, list[Row], str | None]  # (trial ID, its new reports, its outcome or None if it is still running)
-Reply = tuple[list[Event], str, tuple[str, list[Access]] | None]  # see `Slot.advance`
+Reply = tuple[list[Event], str, dict[str, Checkpoint]]  # see `Slot.advance`
 
 
 class Slot:
@@ -66,13 +63,9 @@ class Slot:
 
     Attributes:
         function: The function to tune. Set by a subclass.
-        chdir_setting: The driver's RAY_CHDIR_TO_TRIAL_DIR. With "0" there are no claims.
-        repeated: The IDs of the trials that start afresh because of a conflict of claims.
     """
 
     function: Callable[..., Any]
-    chdir_setting = "0"
-    repeated: frozenset[str] = frozenset()
 
     def __init__(
         self,
@@ -105,8 +98,7 @@ class Slot:
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
-        self._claims: deque[Claim] = deque()
-        self._sent_claim: Claim | None = None
+        self._files: dict[str, Checkpoint] = {}  # {ID of a trial in `_ended`: the files that the driver lacks}
         self._errors: dict[str, BaseException] = {}
         self._collect_at = inf  # when garbage is collected, by time.monotonic()
         self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
@@ -115,10 +107,6 @@ class Slot:
     def process_info(self) -> tuple[str, dict[str, Any]]:
         """Return the node ID, and the process details that are added to each result."""
         return get_runtime_context().get_node_id(), {"pid": os.getpid(), "hostname": self._host}
-
-    def start_afresh(self, trial_ids: frozenset[str]) -> None:
-        """Set `repeated` for the next call of `run_trials`."""
-        self.repeated = trial_ids
 
     def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> Reply:
         """Start running trials in sequence, and return as `advance` does. The slot must be idle.
@@ -143,12 +131,10 @@ class Slot:
             until: The iteration up to which that trial may continue, or None to stop it.
 
         Returns:
-            (events, state, claim). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
-            REPORTED if a trial is running, and RETIRED if this process must not run further trials. If it is
-            CLAIMED, the claim is a trial's ID and its file accesses, and the next call permits them.
+            (events, state, files). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
+            REPORTED if a trial is running, and RETIRED if this process must not run further trials. `files` has
+            those of the trials that have ended, by their IDs.
         """
-        if self._sent_claim is not None:
-            self._sent_claim.granted.set()
         if decided:
             self._apply_decision(decided, until)
         state = self._wait()
@@ -166,10 +152,8 @@ class Slot:
         rows = [] if running is None else running.take_rows()
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
             events.append((running.request.trial_id, rows, None))
-        if state != CLAIMED:
-            return events, state, None
-        self._sent_claim = claim = self._claims.popleft()
-        return events, state, (claim.trial_id, claim.accesses)
+        ended = (trial_id for trial_id, _, outcome in events if outcome is not None)
+        return events, state, {trial_id: self._files.pop(trial_id) for trial_id in ended if trial_id in self._files}
 
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial
@@ -230,9 +214,7 @@ class Slot:
                     self._replicas,
                     self._lend_dir,
                     self._checkpoint_config,
-                    self._claims,
-                    request.trial_id in self.repeated,
-                    self.chdir_setting,
+                    self._changes_directory,
                 )
                 set_session(trial)
                 outcome = ENDED
@@ -247,15 +229,29 @@ class Slot:
                         outcome = ENDED if trial.is_done else STOPPED
                     elif not is_clean_exit(error):
                         self._errors[request.trial_id] = error
+                        if self._changes_directory:
+                            explain_missing_input(error)
                         outcome = FAILED
                 set_session(None)
                 trial.leave_directory()
-                self._folder.warn_of_files(request.directory)
+                if not self._collect_files(request):
+                    outcome = FAILED
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, outcome))
                 self._collect_at = min(self._collect_at, time.monotonic() + HEARTBEAT_S)
         with suppress(TrialStopped):  # or as this call returns
             self._signals.put(IDLE)
+
+    def _collect_files(self, request: TrialRequest) -> bool:
+        """Prepare the files of a trial for the driver. If that fails, record the error and return False."""
+        try:
+            if (files := self._folder.files_to_send(request.directory)) is not None:
+                self._files[request.trial_id] = files
+        except (OSError, MeshError) as error:
+            error.add_note(f"zmesh.tune: the trial's files are in {request.directory} on the host {self._host}")
+            self._errors.setdefault(request.trial_id, error)
+            return False
+        return True
 
     def _call_function(self, trial: TrialSession) -> None:
         """Run the function. A trial's changes to its parameters, such as model weights, are private to it."""
