@@ -2,18 +2,19 @@
 
 import sys
 import weakref
-from collections import ChainMap, Counter
+from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, SupportsIndex
 
 import dask
+from dask import threaded
 from dask.callbacks import local_callbacks, unpack_callbacks
 from dask.core import flatten
 from dask.local import nested_get
 from dask.optimization import cull
 from dask.order import order
-from dask.task_spec import Alias, DataNode, GraphNode, Task, TaskRef
+from dask.task_spec import Alias, DataNode, GraphNode, Task
 from dask.tokenize import normalize_token
 from dask.utils import funcname, key_split
 
@@ -22,9 +23,9 @@ from zmesh._api import internal
 from zmesh._api.cluster import nodes
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values.serialization import current_pickle
-from zmesh.exceptions import ConfigError
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, StoreLease, replace_partds
+from zmesh.util._dask_stores import Graph, split_off_stores
 from zmesh.util._private_api import private_api
 
 with private_api("dask", "2026.11"):
@@ -36,17 +37,15 @@ __all__ = ["get", "persist"]
 _RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
 _COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
 _GROUPING = ("shuffle-group", "groupby-part")  # the tasks of Bag.groupby that assign keys to partitions
-_STORE_ERROR = (
-    "dask.array.store into a numpy array or memmap would leave it unchanged, as workers write to their own copies. Use "
-    "`target[...] = array.compute()`, or store into a Zarr array that all hosts can reach"
-)
+_STORE_OPTION = "zmesh.store-in-workers"  # of dask's configuration
 
 
 def get(dsk: Any, keys: Any, **_: Any) -> Any:
     """Compute keys of a dask graph in the mesh. Thread-safe.
 
     Select it with `dask.config.set(scheduler=get)` or `x.compute(scheduler=get)`. Only the values of the requested keys
-    are transferred to this process.
+    are transferred to this process, and the chunks of `dask.array.store`, which it writes. Workers write those of a
+    Zarr array at a URL, and all of them after `dask.config.set({"zmesh.store-in-workers": True})`.
 
     Args:
         dsk: A graph, or an expression that has one.
@@ -57,7 +56,6 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
 
     Raises:
         KeyError: A key is not in the graph.
-        ConfigError: The graph stores into a NumPy array.
         TaskError: A task raised an exception; the error is also an instance of its class. The other tasks are
             cancelled.
 
@@ -67,20 +65,39 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
         >>> dask.compute(dask.delayed(sum)([1, 2]), scheduler=get)
         (3,)
     """
+    wanted = list(flatten([keys]))
+    remote_graph, local_graph = _graphs_of(dsk, wanted)
+    inputs = dict.fromkeys(key for node in local_graph.values() for key in node.dependencies) | dict.fromkeys(wanted)
     with local_callbacks() as callbacks:
         lease = StoreLease()
-        refs, completions = _submit(dsk, list(flatten([keys])), lease)
+        refs, completions = _submit(dsk, remote_graph, [key for key in inputs if key not in local_graph], lease)
         try:
-            if callbacks:
-                _report_progress(completions, *unpack_callbacks(callbacks))
-            values = api.get(list(refs.values()))
+            if local_graph:
+                local_graph |= {key: Task(key, partial(_take, refs, key)) for key in refs}
+                values = threaded.get(local_graph, wanted, callbacks=callbacks)
+            else:
+                if callbacks:
+                    _report_progress(completions, *unpack_callbacks(callbacks))
+                values = api.get([refs[key] for key in wanted])
         except BaseException:
             for ref in completions.values():
                 api.cancel(ref)
                 ref.future()  # marks its error as read
             raise
         lease.release()
-        return nested_get(keys, dict(zip(refs, values, strict=True)))
+        return nested_get(keys, dict(zip(wanted, values, strict=True)))
+
+
+def _take(refs: dict[Any, ObjectRef[Any]], key: Any) -> Any:
+    """Return a value, and let the mesh free it."""
+    return api.get(refs.pop(key))
+
+
+def _graphs_of(dsk: Any, keys: list[Any]) -> tuple[Graph, Graph]:
+    """Return the tasks that these keys need: those for the mesh, and those for this process."""
+    graph, _ = cull(convert_legacy_graph(dsk if hasattr(dsk, "keys") else dsk.__dask_graph__()), keys)
+    graph = {key: _with_key(node, key) for key, node in graph.items()}
+    return (graph, {}) if dask.config.get(_STORE_OPTION, False) else split_off_stores(graph)
 
 
 def persist(collections: Iterable[Any], **options: Any) -> list[Any]:
@@ -117,9 +134,12 @@ def _report_progress(
             callback(completions, state, bool(state["waiting"]))
 
 
-def _get_lazily(dsk: Any, keys: list[Any], **_: Any) -> list[Task]:
+def _get_lazily(dsk: Any, keys: list[Any], **_: Any) -> list[GraphNode]:
     """Return tasks that fetch the results. Other schedulers can run them, and dask may fuse them with others."""
-    refs, _completions = _submit(dsk, keys, StoreLease())
+    remote_graph, local_graph = _graphs_of(dsk, keys)
+    if local_graph:
+        return [DataNode(key, value) for key, value in zip(keys, get(dsk, keys), strict=True)]
+    refs, _completions = _submit(dsk, remote_graph, keys, StoreLease())
     return [_Persisted(key, api.get, refs[key]) for key in keys]
 
 
@@ -139,9 +159,9 @@ class _Persisted(Task):  # type: ignore[misc]  # dask has no types
 
 
 def _submit(
-    dsk: Any, keys: list[Any], lease: StoreLease
+    dsk: Any, graph: Graph, keys: list[Any], lease: StoreLease
 ) -> tuple[dict[Any, ObjectRef[Any]], dict[Any, ObjectRef[Any]]]:
-    """Submit the tasks that these keys depend on, in the order that dask considers best for memory use.
+    """Submit a part of the graph `dsk`, in the order that dask considers best for memory use.
 
     Returns:
         ({key: ref to its value} for the requested keys, {key: ref that is ready when the task finishes} for all tasks).
@@ -149,10 +169,6 @@ def _submit(
     """
     annotations = dsk.__dask_annotations__() if hasattr(dsk, "__dask_annotations__") else {}
     resources, retries = annotations.get("resources", {}), annotations.get("retries", {})
-    graph, _ = cull(convert_legacy_graph(dsk if hasattr(dsk, "keys") else dsk.__dask_graph__()), keys)
-    graph = {key: _with_key(node, key) for key, node in graph.items()}
-    if any(_stores_into_memory(node, graph) for node in graph.values()):
-        raise ConfigError(_STORE_ERROR)
     hashes_keys = _hashes_keys_on_several_hosts(graph)
     replace_partds(graph, lease)
     # A shuffle needs additional workers, for its actor and for the tasks that wait for it. Preloading lets those
@@ -203,25 +219,6 @@ def _with_key(node: GraphNode, key: Any) -> GraphNode:
     if node.key == key:
         return node
     return Alias(key, node.target) if isinstance(node, Alias) else node.substitute({}, key=key)
-
-
-def _stores_into_memory(node: Any, scope: Mapping[Any, Any]) -> bool:
-    """Return whether a task writes a chunk of `dask.array.store` into a numpy array. `scope` resolves its inputs."""
-    if not isinstance(node, Task) or "dask.array" not in sys.modules:
-        return False
-    if node.has_subgraph():
-        inner, _, names, *inputs = node.args
-        scope = ChainMap(inner, {name: _resolve(value, scope) for name, value in zip(names, inputs, strict=True)})
-        return any(_stores_into_memory(inner_node, scope) for inner_node in inner.values())
-    if getattr(node.func, "__name__", None) != "load_store_chunk" or len(node.args) < 2:
-        return False
-    return isinstance(_resolve(node.args[1], scope), sys.modules["numpy"].ndarray)
-
-
-def _resolve(argument: Any, scope: Mapping[Any, Any]) -> Any:
-    if isinstance(argument, TaskRef | Alias):
-        argument = scope.get(argument.target if isinstance(argument, Alias) else argument.key)
-    return argument.value if isinstance(argument, DataNode) else argument
 
 
 def _name_of(node: Task) -> str:

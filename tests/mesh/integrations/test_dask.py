@@ -3,6 +3,8 @@
 import os
 import pathlib
 import pickle
+import random
+import threading
 import weakref
 from collections.abc import Iterator
 from typing import Any
@@ -160,16 +162,56 @@ def test_dask_array_assertion_helper_works_with_the_zmesh_scheduler():
     assert assert_eq(make_array(), make_array().compute(scheduler="sync"), scheduler=get)
 
 
-@pytest.mark.parametrize("size", [4, 200_000])
-def test_storing_a_dask_array_into_an_in_memory_target_raises(size, tmp_path):
+@pytest.mark.parametrize("seed", range(12))
+def test_a_store_gives_the_serial_result(seed, tmp_path):
     import dask.array
     import numpy
 
-    source = dask.array.from_array(numpy.ones(size), chunks=size // 2) + 1
-    source.store(FileTarget(tmp_path), lock=False)
-    assert len(list(tmp_path.iterdir())) == 2
-    with pytest.raises(zmesh.exceptions.ConfigError, match="would leave it unchanged"):
-        source.store(numpy.zeros(size))
+    def outcome(scheduler):
+        choose = random.Random(seed).choice
+        size = choose([6, 300_000])
+        first, second = (dask.array.arange(size, chunks=size // choose([1, 2, 3])) for _ in range(2))
+        sources = [choose([first, (first + 1) * (second - 2), first - second.mean()]) for _ in range(choose([1, 2]))]
+        targets = [
+            choose([numpy.zeros(size + 2), numpy.memmap(tmp_path / str(index), float, "w+", shape=size + 2)])
+            for index in range(len(sources))
+        ]
+        options = {"lock": choose([True, False, threading.Lock()]), "regions": (slice(1, size + 1),)}
+        options |= {"compute": choose([True, False]), "return_stored": choose([True, False])}
+        with dask.config.set(scheduler=scheduler):
+            results = dask.compute(dask.array.store(sources, targets, **options), first.sum())
+        return [target.copy() for target in targets], results if options["return_stored"] else results[1]
+
+    numpy.testing.assert_equal(outcome(get), outcome("sync"))
+
+
+@pytest.mark.parametrize("in_workers", [False, True])
+def test_workers_compute_the_chunks_of_a_store_and_write_them_on_request(in_workers, tmp_path):
+    import dask.array
+
+    source = dask.array.ones(4, chunks=2, dtype=int).map_blocks(lambda chunk: chunk * os.getpid()) + 0
+    with dask.config.set({"zmesh.store-in-workers": in_workers}):
+        source.store(FileTarget(tmp_path), lock=False)
+    written = [path.read_text().split() for path in tmp_path.iterdir()]
+    assert len(written) == 2
+    assert all(
+        int(computer) != os.getpid() and (int(writer) != os.getpid()) == in_workers for computer, writer in written
+    )
+
+
+@pytest.mark.parametrize("protocol", ["bucket", "memory"])
+def test_workers_write_a_zarr_array_only_if_it_is_remote(protocol):
+    import dask.array
+    from fsspec.implementations.memory import MemoryFileSystem
+
+    from zmesh.util.dask import _graphs_of
+
+    zarr = pytest.importorskip("zarr", reason="`.ci/run --all` installs it")
+    files = type("Files", (MemoryFileSystem,), {"protocol": protocol})()
+    target = zarr.create_array(files.get_mapper(f"/{protocol}"), shape=4, chunks=2, dtype=float, overwrite=True)
+    stored = (dask.array.ones(4, chunks=2) + 1).store(target, lock=False, compute=False)
+    _, in_program = _graphs_of(stored, stored.__dask_keys__())
+    assert bool(in_program) == (protocol == "memory")
 
 
 class FileTarget:
@@ -177,7 +219,7 @@ class FileTarget:
         self.folder = folder
 
     def __setitem__(self, index, chunk):
-        chunk.tofile(self.folder / str(index[0].start))
+        (self.folder / str(index[0].start)).write_text(f"{chunk[0]} {os.getpid()}")
 
 
 def test_a_shuffle_neither_loses_nor_duplicates_rows_if_a_worker_dies_while_writing(tmp_path):

@@ -44,7 +44,7 @@ def result_of(done):
     return json.loads(done.stdout.splitlines()[-1])
 
 
-@pytest.mark.parametrize("name", EQUAL)
+@pytest.mark.parametrize("name", [*EQUAL, "xarray_zarr"])
 def test_the_result_equals_the_serial_one(run, name):
     serial, mesh = run(name, "serial"), run(name, "mesh")
     assert result_of(mesh) == result_of(serial)
@@ -52,7 +52,7 @@ def test_the_result_equals_the_serial_one(run, name):
     assert "zmesh:" not in mesh.stderr
 
 
-@pytest.mark.parametrize("name", ["pipefunc_folder", "xarray_zarr"])
+@pytest.mark.parametrize("name", ["pipefunc_folder"])
 def test_writes_by_absolute_path_get_one_warning(run, name):
     result_of(run(name, "serial"))
     errors = run(name, "mesh").stderr
