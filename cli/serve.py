@@ -73,7 +73,7 @@ def run(
 
     http = {key: value for key, value in (("host", host), ("port", port)) if value is not None}
     names = _start(target, arguments, http, name=name, prefix=route_prefix, replicas=num_replicas)
-    click.echo(f"{', '.join(names)} at {zmesh.serve.address()}. Press Ctrl-C to stop.")
+    click.echo(f"{', '.join(names)} {_location()}. Press Ctrl-C to stop.")
     try:
         zmesh.serve.wait()
     finally:
@@ -92,7 +92,6 @@ def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str
     Unchanged applications keep running. Deploying a config file deletes the applications that were deployed earlier
     from a file or command and are not in this file. Deploying MODULE:APP deletes no other application.
     """
-    import zmesh.serve
     from zmesh._api import functions as api
     from zmesh.serve.run import run_only
 
@@ -106,9 +105,18 @@ def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str
         deleted, names = run_only(applications), [app_name.name for app_name in applications]
     else:
         names = _start(target, arguments, {}, name=name, prefix=route_prefix, replicas=None)
-    click.echo(f"{', '.join(names)} at {zmesh.serve.address()}. Stop with: zmesh serve shutdown")
+    click.echo(f"{', '.join(names)} {_location()}. Stop with: zmesh serve shutdown")
     for application in deleted:
         click.echo(f"{application} was deleted because it is not in {target}")
+
+
+def _location() -> str:
+    import zmesh.serve
+
+    try:
+        return f"at {zmesh.serve.address()}"
+    except ConfigError as error:  # the applications run nevertheless
+        return f"without HTTP: {error}"
 
 
 def _start(

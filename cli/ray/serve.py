@@ -78,7 +78,7 @@ def _deploy(**options: Any) -> None:
 @_ADDRESS
 @click.option("--http-host", "host", default="127.0.0.1", help="Address to listen on.")
 @click.option("--http-port", "port", default=8000, help="Port to listen on.")
-@click.option("--proxy-location", help="Hosts that open the port: EveryNode, the default, or HeadOnly.")
+@click.option("--proxy-location", help="Hosts that open the port: EveryNode, the default, HeadOnly or Disabled.")
 @ignored("zmesh has no such setting", "--grpc-port --grpc-servicer-functions")
 def start(proxy_location: str | None, **http: Any) -> None:
     """Open the HTTP port."""

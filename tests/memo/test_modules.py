@@ -87,3 +87,48 @@ def test_a_module_that_a_function_imports_is_not_imported_for_its_key(tmp_path, 
         (tmp_path / "needs_a_gpu.py").write_text(source)
         digests.append(digests_of({"load": load})["load"])
     assert len(set(digests)) == 3
+
+
+EDITS_WHILE_RUNNING = """
+import pathlib, sys, zmesh
+
+@zmesh.remote(memo="cache")
+def cost(x):
+    import late
+    return late.RATE * x
+
+zmesh.init("local", num_cpus=1)
+zmesh.get(cost.remote(1))
+pathlib.Path("late.py").write_text("RATE = 500")
+print(zmesh.get(cost.remote(2)))
+"""
+
+
+def test_a_worker_with_an_older_import_does_not_store_for_the_edited_module(tmp_path):
+    (tmp_path / "late.py").write_text("RATE = 1")
+    (tmp_path / "main.py").write_text(EDITS_WHILE_RUNNING)
+    outputs = [subprocess.check_output([sys.executable, "-B", "main.py"], cwd=tmp_path) for _ in range(2)]
+    assert outputs[1] == b"1000\n"
+
+
+@pytest.mark.slow
+def test_a_tensor_is_identified_by_its_contents():
+    torch = pytest.importorskip("torch", reason=".ci/run installs it")
+
+    def tensors():
+        numbers = torch.arange(6)
+        return [
+            numbers,
+            numbers + 1,
+            numbers.float(),
+            numbers.reshape(2, 3),
+            numbers.reshape(3, 2).T,
+            numbers[0],
+            numbers[:0],
+            numbers.bfloat16(),
+        ]
+
+    kept = tensors(), tensors()
+    first, second = (digests_of({str(index): value for index, value in enumerate(values)}) for values in kept)
+    assert first == second
+    assert len(set(first.values())) == len(first)

@@ -110,11 +110,17 @@ def test_a_copy_is_refused_if_replacing_the_variables_could_be_wrong(served, mor
 
 
 @pytest.mark.parametrize("more", [LOCK, CLASS])
-@pytest.mark.parametrize("change", [*GUARDS, "dependency", "route"])
+@pytest.mark.parametrize("change", [*GUARDS, *VALUES])
 @pytest.mark.parametrize("options", [{}, {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}}])
-def test_a_guard_or_route_that_replicas_would_lack_is_an_error(served, more, change, options):
-    with pytest.raises(ConfigError, match=rf"module_shop\.app, which then lacks (the|a) {change}"):
+def test_a_change_that_replicas_would_lack_is_an_error(served, more, change, options):
+    with pytest.raises(ConfigError, match=rf"module_shop\.app, (which then lacks|and) (the |a )?{change}"):
         served(SOURCE + more, (GUARDS | VALUES)[change], **options)
+
+
+def test_a_key_that_only_the_program_has_is_an_error(served):
+    source = SOURCE + "import os\napp.state.key = os.environ.get('SHOP_KEY')\n" + CLASS
+    with pytest.raises(ConfigError, match=r"state\.key then differs"):
+        served(source, lambda shop: setattr(shop.app.state, "key", "secret"))
 
 
 @pytest.mark.parametrize("more", ["", LOCK, CLASS])

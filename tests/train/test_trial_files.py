@@ -31,6 +31,9 @@ for trainable in loop, train.DataParallelTrainer(loop, scaling_config=scaling):
         texts = [path.read_text() for path in Path(result.path, "out").iterdir()]
         print(*texts, "$TUNE_ORIG_WORKING_DIR" in "".join(traceback.format_exception(result.error)))
 assert not os.path.exists("out")
+run = tune.RunConfig(sync_config=tune.SyncConfig(sync_artifacts=False))
+(result,) = tune.Tuner(loop, param_space={"name": "kept"}, run_config=run).fit()
+print(Path(result.path, "out").exists())
 """
 
 
@@ -39,4 +42,5 @@ def test_each_trial_has_its_own_files(tmp_path, place):
     assert Project(tmp_path, place).run(PROGRAM).stdout.splitlines() == [
         *("plain False", "missing True", "stopped False"),
         *("plain plain False", "missing missing True", "stopped stopped False"),
+        str(place == "one host"),
     ]

@@ -116,3 +116,12 @@ def test_restore_resumes_with_other_code(search, tmp_path):
         with contextlib.suppress(KeyboardInterrupt):  # the stored callback interrupts after each trial
             results = tune.Tuner.restore(tmp_path / "search", define("train", "* 2", "* 3")).fit()
     assert len(results) == 3
+
+
+def test_an_actor_handle_among_the_parameters_counts_by_its_type(search):
+    def attempt():
+        trainable = tune.with_parameters(lambda config, log: 1, log=zmesh.remote(list).options(num_cpus=0).remote())
+        return search(trainable, {"x": tune.grid_search([1, 2, 3])})
+
+    attempt()
+    assert len(attempt()) == 3

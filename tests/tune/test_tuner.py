@@ -725,3 +725,15 @@ def test_a_single_ctrl_c_stops_an_in_process_trial(tmp_path):
     finally:
         signal.signal(signal.SIGINT, previous)
     assert not (tmp_path / "finished").exists()
+
+
+@pytest.mark.parametrize(("order", "steps"), [("max", [3, 4]), ("min", [1, 2, 4])])
+def test_checkpoints_can_be_ranked_by_an_automatic_metric(order, steps):
+    def train(config):
+        for step in range(1, 5):
+            tune.report({"step": step}, tune.Checkpoint.from_dict({}))
+
+    retention = tune.CheckpointConfig(2, "training_iteration", order)
+    (result,) = Tuner(train, run_config=RunConfig(checkpoint_config=retention)).fit()
+    assert {metrics["step"] for _, metrics in result.best_checkpoints} <= set(steps)
+    assert result.best_checkpoints[-1][1]["step"] == (4 if order == "max" else 1)

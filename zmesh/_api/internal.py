@@ -111,7 +111,7 @@ def may_use_other_hosts() -> bool:
 
 
 def announces_files_in(directory: str) -> None:
-    """Keep this worker from warning of files that are written below a directory, because the caller does that."""
+    """Keep this worker from warning of files that are written below a directory, because the caller returns them."""
     from zmesh._runtime.files import worker
 
     worker.announce(directory)

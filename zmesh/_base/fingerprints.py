@@ -30,12 +30,10 @@ class Fingerprinter:
 
     Attributes:
         visited: {id: object} of the objects inside the values so far, other than numbers and strings.
-        is_complete: Whether all of them could be reduced.
     """
 
     def __init__(self, ignored: tuple[type, ...] = ()) -> None:
         self.visited: dict[int, Any] = {}
-        self.is_complete = True
         self._ignored = ignored
         self._known: dict[int, str] = {}
         self._reducers = pickling.dispatch_table()
@@ -50,11 +48,9 @@ class Fingerprinter:
         if id(value) not in self.visited:
             self.visited[id(value)] = value
             self._known[id(value)] = qualified_name(value)  # this stands for it inside itself
-            try:
+            with contextlib.suppress(Exception):
                 text = ",".join([qualified_name(value), *self._contents(value)])
                 self._known[id(value)] = _hash(text.encode(errors="backslashreplace"))
-            except Exception:
-                self.is_complete = False
         return self._known[id(value)]
 
     def _contents(self, value: Any) -> list[str]:

@@ -306,9 +306,10 @@ def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[t
 
 def digests_of(values: dict[str, Any]) -> dict[str, str]:
     """Return a digest of each value that is the same in every run. Locks and the like count only by their type."""
+    from zmesh._api import functions as api
     from zmesh._memo.digests import of_variables
 
-    return of_variables(values, _ref_digest)
+    return of_variables(values, lambda ref: digests_of({"": api.get(ref)})[""])
 
 
 def _first_digest(code: Any, expected: str) -> str:

@@ -49,6 +49,7 @@ class _Pass:
     classes: list[type[Any]] = field(default_factory=list)
     substitutes: dict[int, tuple[Any, Any]] = field(default_factory=dict)  # {id(): (value, its `__zmesh_key__`)}
     files: dict[str, tuple[int, ...] | None] = field(default_factory=dict)  # the stamps of the files in the value
+    as_loaded: bool = False  # see `imported_code`
     uses_modules: bool = False  # whether it has met a part of the program that a worker imports itself
     imported: dict[str, Any] = field(default_factory=dict)  # see `Digest.imported`
     opened: set[int] = field(default_factory=set)  # the id() of the unpicklable values that are being hashed in parts
@@ -88,8 +89,10 @@ def of_variables(values: dict[str, Any], of_ref: Callable[[ObjectRef[Any]], str]
 
 @ray_mode.durable_pickle()
 def of_code(thing: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
-    """Return the digest that a function or class has in `Digest.imported`."""
-    return _Hasher(_Pass(of_ref), [])._of_root(thing)
+    """Return the digest of a function or class as this process would run it, to compare with `Digest.imported`."""
+    hasher = _Hasher(_Pass(of_ref, as_loaded=True), [thing])
+    found: str = hasher.hash(hasher._code_of(thing))
+    return found
 
 
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
@@ -150,6 +153,9 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 if not name:
                     sentinels.report_unnamed()
                 return "sentinel", module, name or token
+        torch = sys.modules.get("torch")
+        if isinstance(value, getattr(torch, "Tensor", ())) and _is_dense(value):
+            return _describe_tensor(value, torch)
         if isinstance(value, types.ModuleType):  # in a closure, if the enclosing function has imported it
             return "module", value.__name__
         if isinstance(value, functools._lru_cache_wrapper) or type(value).__module__ in _WRAPPERS:
@@ -214,7 +220,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         used = None
         if is_user_module(function.__module__):
             variables = _used(function)
-            imports = imported_code(function, self._pass.files)
+            imports = imported_code(function, self._pass.files, as_loaded=self._pass.as_loaded)
             self._pass.uses_modules |= bool(imports) or any("." in name for name in variables)
             used = self._attributes(variables | {f"import {name}": code for name, code in imports.items()})
         return "function", hashed_path(function.__module__), function.__qualname__, code, given, used
@@ -267,6 +273,17 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _part(self, value: Any) -> str:
         """Return the digest of an element of an unordered collection, independently of the other elements."""
         return _digest(value, self._pass, list(self._visited))
+
+
+def _is_dense(tensor: Any) -> bool:
+    return str(tensor.layout) == "torch.strided" and not (tensor.is_quantized or tensor.is_meta or tensor.is_nested)
+
+
+def _describe_tensor(tensor: Any, torch: Any) -> Any:
+    """Return the contents of a tensor. Its pickle holds its address, which differs between runs."""
+    flat = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
+    kind = type(tensor).__qualname__, str(tensor.dtype), tensor.device.type, tensor.requires_grad
+    return "tensor", kind, tuple(tensor.shape), flat.view(torch.uint8).numpy()
 
 
 def _parts_of(value: Any) -> dict[str, Any]:

@@ -15,12 +15,15 @@ from typing import Any
 from zmesh._base.user_modules import is_python_or_zmesh, is_user_file
 from zmesh._memo.keys import file_stamp
 
+_loaded_sources: dict[str, bytes] = {}  # by path: what the file held when its module was about to be imported
 
-def imported_code(function: types.FunctionType, stamps: dict[str, Any]) -> dict[str, Any]:
+
+def imported_code(function: types.FunctionType, stamps: dict[str, Any], *, as_loaded: bool) -> dict[str, Any]:
     """Return {module: its instructions} for those that a function imports, and those that they import in turn.
 
     Args:
         stamps: Receives the `file_stamp` of each of their files.
+        as_loaded: Ignore later edits of a module that this process has imported, since it would not run them.
     """
     found: dict[str, Any] = {}
     pending = list(_imported_names(function.__code__, function.__globals__.get("__package__")))
@@ -35,6 +38,8 @@ def imported_code(function: types.FunctionType, stamps: dict[str, Any]) -> dict[
         stamps[path] = file_stamp(path)
         with open(path, "rb") as file:
             source = file.read()
+        if as_loaded:
+            source = _loaded_sources[path] = _loaded_sources.get(path, source) if name in sys.modules else source
         try:
             code = compile(source, path, "exec", dont_inherit=True, optimize=0)
         except (SyntaxError, ValueError):  # the function will raise that, unless it avoids the import

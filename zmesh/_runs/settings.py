@@ -18,6 +18,11 @@ from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh._runs.types import FileSystem, Mode, ProgressReporter, RunCallback
 from zmesh.exceptions import ConfigError
 
+_AUTOMATIC_SCORES = (  # the numbers that are added to every report
+    *("training_iteration", "iterations_since_restore", "timestamp"),
+    *("time_total_s", "time_this_iter_s", "time_since_restore"),
+)
+
 
 @dataclass
 class FailureConfig:
@@ -84,7 +89,12 @@ class CheckpointConfig:
     def _check_score(self, metrics: dict[str, Any]) -> None:
         """Raise ConfigError if a checkpoint's report lacks the metric that decides which checkpoints are deleted."""
         key = self.checkpoint_score_attribute
-        if key is not None and self.num_to_keep is not None and lookup(metrics, key, MISSING) is MISSING:
+        if (
+            key
+            and key not in _AUTOMATIC_SCORES
+            and self.num_to_keep is not None
+            and lookup(metrics, key, MISSING) is MISSING
+        ):
             raise ConfigError(
                 f"checkpoint_score_attribute {key!r} is missing from a report with a checkpoint, which contains "
                 f"{keys(metrics)}. Report it with every checkpoint; NaN ranks last"
@@ -99,7 +109,7 @@ class CheckpointConfig:
 
 
 class SyncConfig:
-    """Ray's settings for uploads. They are not needed: a trial's checkpoints and files always reach the driver."""
+    """Ray's settings for uploads. Only `sync_artifacts=False` has an effect: a trial's files then stay on its host."""
 
     def __init__(self, **settings: object) -> None:
         self.settings = settings
@@ -122,7 +132,7 @@ class RunConfig:
         callbacks: `tune.Callback` instances for an experiment, or `train.UserCallback` instances for a training run.
         verbose: 0 disables progress output.
         progress_reporter: Prints periodic tables instead of the status line. See `tune.CLIReporter`.
-        sync_config: Ignored. See `SyncConfig`.
+        sync_config: See `SyncConfig`.
         log_to_file: If True, also write each trial's output to the files `stdout` and `stderr` in its directory. Also
             accepts one file name for both streams, or a pair of names.
     """

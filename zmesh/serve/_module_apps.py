@@ -9,8 +9,8 @@ functions use them too. That could be wrong if other objects hold an original, o
 replica's host or runtime environment. And there is no copy if the app is unpicklable, or belongs to a class that the
 replica imports.
 
-Without a usable copy, a difference is an error, unless it is only the value of an attribute or of an entry of the
-state: each import may compute that anew.
+Without a usable copy, a difference is an error. The exception is an entry of the state that each import computes anew,
+such as a start time.
 """
 
 import contextlib
@@ -42,9 +42,9 @@ SEARCH_DEPTH_MAX = 4  # references followed from a module variable, to find the 
 SEARCH_WIDTH_MAX = 1000  # references followed from one object
 
 _pickling = threading.RLock()  # held while a class may have a placeholder for its app
-_VALUES = ("state.", "the attribute ")
 _NOT_SETTINGS = ("routes", "state", "user_middleware", "dependency_overrides", "middleware_stack", "openapi_schema")
 _NEVER_COPIED = (type, types.FunctionType, types.ModuleType, tuple, frozenset, bytes, enum.Enum, logging.Logger)
+_PLAIN = (bool, str, bytes, list, tuple, set, dict)
 _REMEDY = "Complete the app in its module, or pass serve.ingress a function that builds it"
 
 Outline = tuple[tuple[str, str], ...]  # (description, fingerprint) of each part of an app
@@ -285,14 +285,30 @@ def _choose_target(origin: _Origin, target: Any, variables: Variables) -> Any:
     has_copy = received is not imported and (received is not None or imported is None)
     if changed and has_copy and _adopt_copy(origin, variables):
         return target
-    if lacking := missing or [part for part in changed if not part.startswith(_VALUES)]:
-        raise ConfigError(f"replicas import {label}, which then lacks {lacking[0]} as your program has it. {_REMEDY}")
+    if missing:
+        raise ConfigError(f"replicas import {label}, which then lacks {missing[0]}. {_REMEDY}")
+    if differing := [part for part in changed if not _is_computed_state(part, imported, origin)]:
+        raise ConfigError(
+            f"replicas import {label}, and {differing[0]} then differs from your program's. If the program has changed "
+            "it, do that in the module. If each import gives another value, pass serve.ingress a function that returns "
+            "the app"
+        )
     if not inspect.isclass(target):
         return imported
     if type(received) is type(imported) and hasattr(received, "__dict__"):
         received.__dict__ = vars(imported)  # the script's variables hold the copy, and its constructor may fill that
     setattr(target, INGRESS, imported)
     return target
+
+
+def _is_computed_state(part: str, app: Any, origin: _Origin) -> bool:
+    """Return whether a part is an entry of the state to which the import has given a computed, non-empty value."""
+    name = part.removeprefix("state.")
+    states = [nested.state._state for nested in nested_apps(app) if not is_router(nested)]
+    values = [state[name] for state in states if name in state]
+    if name == part or any(value is None or (type(value) in _PLAIN and not value) for value in values):
+        return False
+    return not any(f"{variable}.{part}" in literal_targets(module) for module, variable in origin.names)
 
 
 def _adopt_copy(origin: _Origin, variables: Variables) -> bool:

@@ -193,7 +193,7 @@ class Trial:
         candidates = [index for _, index in kept[:-1]]
         key = config.checkpoint_score_attribute
         if key is not None:
-            values = {index: lookup(metrics_of(self.rows[index]), key, None) for index in (*candidates, kept[-1][1])}
+            values = {index: lookup(self.result(index), key, None) for index in (*candidates, kept[-1][1])}
             candidates = sorted(values, key=lambda index: score(values[index], config.checkpoint_score_order))
         for index in candidates[: len(kept) - config.num_to_keep]:
             if checkpoint_of(self.rows[index]) is not self.checkpoint:

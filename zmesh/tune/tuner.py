@@ -341,6 +341,7 @@ class Tuner:
                 budget_s=self._config.budget_s,
                 reuse=bool(self._config.reuse_actors),
                 log_files=run.log_files,
+                sends_files=not run.sync_config or bool(run.sync_config.settings.get("sync_artifacts", True)),
                 db=db,
                 callbacks=callbacks,
                 progress=Progress(os.path.basename(folder), run.verbose, total, run.progress_reporter),

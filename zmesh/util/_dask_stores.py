@@ -46,7 +46,8 @@ def split_off_stores(graph: Graph) -> tuple[Graph, Graph]:
 
 
 def _is_store(node: Any) -> bool:
-    return isinstance(node, Task) and getattr(node.func, "__name__", None) in _TARGET_POSITIONS
+    is_dasks = isinstance(node, Task) and getattr(node.func, "__module__", None) == "dask.array.core"
+    return is_dasks and getattr(node.func, "__name__", None) in _TARGET_POSITIONS
 
 
 def _has_store(node: Any) -> bool:

@@ -214,6 +214,15 @@ def test_workers_write_a_zarr_array_only_if_it_is_remote(protocol):
     assert bool(in_program) == (protocol == "memory")
 
 
+def test_a_function_of_the_program_is_no_store_whatever_its_name():
+    import dask.array
+
+    def load_chunk(number):
+        return os.getpid()
+
+    assert dask.delayed(load_chunk)(number=1).compute(scheduler=get) != os.getpid()
+
+
 class FileTarget:
     def __init__(self, folder):
         self.folder = folder

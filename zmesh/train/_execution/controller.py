@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.network import LOOPBACK, is_loopback, require_trusted
@@ -141,10 +142,14 @@ class TrainController:
         """Move the ranks to the directory of their Tune trial, if they belong to one that runs there."""
         if (trial := reporting.current) is not None and trial.runs_in_directory:
             self._trial_directory = trial.own_directory()
-            api.get([rank.enter_trial.remote(self._trial_directory) for rank in self._ranks])
+            marker = stamps.marker(os.path.join(self._trial_directory, f".work-{os.urandom(8).hex()}"))
+            try:
+                api.get([rank.enter_trial.remote(self._trial_directory, marker) for rank in self._ranks])
+            finally:
+                os.unlink(marker[0])
             by_node = {process.node: rank for process, rank in zip(processes, self._ranks, strict=True)}
             by_node.pop(get_runtime_context().get_node_id(), None)
-            self._file_holders = list(by_node.values())
+            self._file_holders = list(by_node.values()) if trial.sends_files else []
 
     def _fetch_trial_files(self, ranks: list[Any]) -> None:
         """Copy what ranks on other hosts have written into the trial's directory."""

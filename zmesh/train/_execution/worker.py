@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -14,6 +15,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.stamps import Stamp
 from zmesh._base.user_modules import is_user_file
 from zmesh._runs import network
 from zmesh._runs.checkpoints import Checkpoint
@@ -99,6 +101,7 @@ class RankWorker:
         self._arguments = arguments
         self._error: BaseException | None = None
         self._has_started = False
+        self._created_at = time.time()
         self._trial: tuple[HostFolder, str] | None = None  # with the trial's directory on this host
         self._test_listener: socket.socket | None = None
 
@@ -129,12 +132,12 @@ class RankWorker:
         """Describe the first of the ranks' test ports that this host cannot reach, or return ""."""
         return network.first_unreachable(endpoints)
 
-    def enter_trial(self, directory: str) -> None:
-        """Change to the directory of a Tune trial."""
+    def enter_trial(self, directory: str, marker: Stamp) -> None:
+        """Change to the directory of a Tune trial. See `HostFolder` for `marker`."""
         with contextlib.suppress(FileNotFoundError):  # the directory was deleted
             os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
         sys.path[:] = map(os.path.abspath, sys.path)
-        folder = HostFolder(os.path.dirname(directory))
+        folder = HostFolder(os.path.dirname(directory), marker)
         self._trial = _, directory = folder, folder.locate(directory)
         os.makedirs(directory, exist_ok=True)
         os.chdir(directory)
@@ -144,7 +147,7 @@ class RankWorker:
         if self._trial is None:
             return None
         folder, directory = self._trial
-        return folder.files_to_send(directory)
+        return folder.files_to_send(directory, self._created_at)
 
     def begin(
         self,

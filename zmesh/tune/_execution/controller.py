@@ -114,6 +114,7 @@ class TuneController:
         budget_s: Time limit for the whole experiment, in seconds from the start of the first trial.
         reuse: Whether an actor runs several trials in sequence.
         log_files: Each trial's stdout and stderr file names, or ().
+        sends_files: Whether trials on other hosts send their files here.
         db: The experiment's database. Trial directories are created next to it.
     """
 
@@ -126,6 +127,7 @@ class TuneController:
         budget_s: float,
         reuse: bool,
         log_files: tuple[str, ...],
+        sends_files: bool,
         db: StudyDB,
         callbacks: list[Callback],
         progress: Progress,
@@ -138,7 +140,8 @@ class TuneController:
         self._resources_vary = callable(trainable.resources)
         self._reuse = reuse and not self._resources_vary
         self._can_batch = study.can_batch and self._reuse  # may be switched off during the run
-        self._actor_class, self._extra_resources = remote(_slot_class_for(trainable)), trainable.resources
+        self._actor_class = remote(_slot_class_for(trainable, sends_files))
+        self._extra_resources = trainable.resources
         if isinstance(self._extra_resources, dict):  # apply them once, because each copy of the class is pickled again
             self._actor_class, self._extra_resources = self._actor_class.options(**self._extra_resources), {}
         marker = None
@@ -647,13 +650,14 @@ class TuneController:
                 warn("tune.logger_failed", f"{type(callback).__name__} failed and has been disabled: {error!r}")
 
 
-def _slot_class_for(trainable: TrainableSpec) -> type[Slot]:
+def _slot_class_for(trainable: TrainableSpec, sends_files: bool) -> type[Slot]:
     """Return the actor class. The function is a class attribute so that in-process tests share its state."""
 
     class TrialSlot(Slot):
         __preload__ = (Slot.__module__, *trainable.classes)  # imported once per host, for all workers
         function = staticmethod(trainable.function)
 
+    TrialSlot.sends_files = sends_files
     TrialSlot.__name__ = TrialSlot.__qualname__ = trainable.__name__  # the prefix of each line that a trial prints
     return TrialSlot
 

@@ -15,6 +15,7 @@ from zmesh._runs.checkpoints import Checkpoint, is_checkpoint_folder, snapshot_f
 from zmesh._runs.settings import RunConfig
 from zmesh.tune._storage.schema import FILE
 
+CLOCK_TICK_S = 2.0  # the coarsest times of files
 MISSING_INPUT = (
     "A trial runs in its own directory, so use an absolute path for an input, or one below $TUNE_ORIG_WORKING_DIR, "
     "which is your program's directory"
@@ -48,16 +49,18 @@ class HostFolder:
         """Translate the driver's path of a trial directory to this host's."""
         return self.path + directory.removeprefix(self._driver_path)
 
-    def files_to_send(self, directory: str) -> Checkpoint | None:
-        """Return the regular files in a trial's directory on this host, unless there are none that the driver lacks."""
+    def files_to_send(self, directory: str, since: float) -> Checkpoint | None:
+        """Return the regular files in a trial's directory that have changed since a time, if the driver lacks any."""
         if self.is_shared:
             return None
         names = []
         for folder, subfolders, files in os.walk(directory):
             if folder == directory:  # the driver decides which checkpoints are kept
                 subfolders[:] = [name for name in subfolders if not is_checkpoint_folder(name)]
-            paths = (os.path.join(folder, name) for name in files)
-            names += [os.path.relpath(path, directory) for path in paths if stat.S_ISREG(os.lstat(path).st_mode)]
+            for path in (os.path.join(folder, name) for name in files):
+                status = os.lstat(path)
+                if stat.S_ISREG(status.st_mode) and status.st_ctime >= since - CLOCK_TICK_S:
+                    names.append(os.path.relpath(path, directory))
         return snapshot_files(directory, names) if names else None
 
 

@@ -108,6 +108,7 @@ class TrialSession:
         lend_dir: The directory for lent checkpoints if all their readers are on this host, otherwise "".
         checkpoint_config: Which checkpoints the experiment retains.
         runs_in_directory: Whether the trial, and the ranks of a trainer inside it, run in its directory.
+        sends_files: Whether the files there go to the driver.
         decisions: From the controller: the iteration up to which the trial may continue, or None to stop it.
         rows: Reports that have not been sent to the controller.
         last: The latest report.
@@ -132,6 +133,7 @@ class TrialSession:
     lend_dir: str = ""
     checkpoint_config: CheckpointConfig = field(default_factory=CheckpointConfig)
     runs_in_directory: bool = False
+    sends_files: bool = True
     decisions: "SimpleQueue[float | None]" = field(default_factory=SimpleQueue)
     rows: "deque[Row]" = field(default_factory=deque)
     last: Row | None = None

@@ -63,9 +63,11 @@ class Slot:
 
     Attributes:
         function: The function to tune. Set by a subclass.
+        sends_files: Whether the files of trials go to the driver. Set by a subclass.
     """
 
     function: Callable[..., Any]
+    sends_files = True
 
     def __init__(
         self,
@@ -215,9 +217,10 @@ class Slot:
                     self._lend_dir,
                     self._checkpoint_config,
                     self._changes_directory,
+                    self.sends_files,
                 )
                 set_session(trial)
-                outcome = ENDED
+                outcome, began_at = ENDED, time.time()
                 try:
                     if self._changes_directory:
                         trial.enter_directory(self._scratch)
@@ -234,7 +237,7 @@ class Slot:
                         outcome = FAILED
                 set_session(None)
                 trial.leave_directory()
-                if not self._collect_files(request):
+                if self.sends_files and not self._collect_files(request, began_at):
                     outcome = FAILED
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, outcome))
@@ -242,10 +245,10 @@ class Slot:
         with suppress(TrialStopped):  # or as this call returns
             self._signals.put(IDLE)
 
-    def _collect_files(self, request: TrialRequest) -> bool:
+    def _collect_files(self, request: TrialRequest, began_at: float) -> bool:
         """Prepare the files of a trial for the driver. If that fails, record the error and return False."""
         try:
-            if (files := self._folder.files_to_send(request.directory)) is not None:
+            if (files := self._folder.files_to_send(request.directory, began_at)) is not None:
                 self._files[request.trial_id] = files
         except (OSError, MeshError) as error:
             error.add_note(f"zmesh.tune: the trial's files are in {request.directory} on the host {self._host}")
