@@ -195,10 +195,6 @@ EXPECTED_WARNINGS = {
     "map.running_here": WITH_LOCAL_INPUTS,
     "files.invalid_path": ("tests/cli/test_map.py::test_jobs_run_in_a_directory_whose_name_is_not_utf8",),
     "train.restart": (f"{EXAMPLE}[train_restart]",),  # it kills a rank
-    "files.shell_variable": tuple(  # they set PYTHONHASHSEED for the program alone
-        f"tests/memo/test_calls.py::test_{name}"
-        for name in ("a_program_that_runs_again", "only_what_is_asked", "results_behind_a_url", "a_graph_of_1000_steps")
-    ),
 }
 # The modules that start no mesh, so that the hosts make no difference to them.
 WITHOUT_MESH = {

@@ -166,7 +166,7 @@ class Memo:
         """Return the digest of the function and everything it refers to, which may change between calls."""
         if (
             self._excerpt is None
-            or self._excerpt.outdated()
+            or self._excerpt.outdated(exactly=True)
             or _class_digests(self._excerpt.refs) != self._classes
             or have_changed(files_of(self._code))
         ):

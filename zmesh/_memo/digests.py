@@ -187,7 +187,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Return the digest of a function or class. For a module-level one it is cached until something changes."""
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
         known = _roots.get(id(thing))
-        if held and known is not None and not (known[1].outdated() or have_changed(known[3].files)):
+        if held and known is not None and not (known[1].outdated(exactly=True) or have_changed(known[3].files)):
             _, captured, found, own = known
         else:
             own = _Pass(self._pass.of_ref)

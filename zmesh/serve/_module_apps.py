@@ -6,8 +6,7 @@ with its usual pickle, and the replica serves the module's app if that has the s
 
 Otherwise it serves the copy, and assigns the copied objects to the module variables that hold their originals, so that
 functions use them too. That could be wrong if other objects hold an original, or if the two may differ because of the
-replica's host or runtime environment. And there is no copy if the app is unpicklable, or belongs to a class that the
-replica imports.
+replica's host or runtime environment. And there is no copy if the app is unpicklable.
 
 Without a usable copy, a difference is an error. The exception is an entry of the state that each import computes anew,
 such as a start time.

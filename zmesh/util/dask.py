@@ -3,7 +3,7 @@
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import lru_cache, partial
 from typing import Any, SupportsIndex
 
@@ -20,7 +20,6 @@ from dask.utils import funcname, key_split
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh._api.cluster import nodes
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values.serialization import current_pickle
 from zmesh.remote_function import RemoteFunction, remote
@@ -36,7 +35,6 @@ __all__ = ["get", "persist"]
 # The task option for each resource in a dask annotation. All other resources are custom resources.
 _RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
 _COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
-_GROUPING = ("shuffle-group", "groupby-part")  # the tasks of Bag.groupby that assign keys to partitions
 _STORE_OPTION = "zmesh.store-in-workers"  # of dask's configuration
 
 
@@ -169,7 +167,6 @@ def _submit(
     """
     annotations = dsk.__dask_annotations__() if hasattr(dsk, "__dask_annotations__") else {}
     resources, retries = annotations.get("resources", {}), annotations.get("retries", {})
-    hashes_keys = _hashes_keys_on_several_hosts(graph)
     replace_partds(graph, lease)
     # A shuffle needs additional workers, for its actor and for the tasks that wait for it. Preloading lets those
     # workers start with dask already imported.
@@ -191,7 +188,7 @@ def _submit(
             (values[key],) = node.args
         else:
             required = tuple(resources.get(key, {}).items())
-            run = _remote_function_for(_name_of(node), bool(dependencies), required, retries.get(key, 0), hashes_keys)
+            run = _remote_function_for(_name_of(node), bool(dependencies), required, retries.get(key, 0))
             values[key], completions[key] = run.remote(
                 node, dependencies, *(values[dependency] for dependency in dependencies)
             )
@@ -200,18 +197,6 @@ def _submit(
             if not dependents[dependency]:
                 del values[dependency]
     return {key: values[key] for key in keys}, completions
-
-
-def _hashes_keys_on_several_hosts(graph: Mapping[Any, Any]) -> bool:
-    """Return whether a graph groups a bag in a mesh whose workers have different hash seeds, one for each host.
-
-    The partition of a key may depend on that seed, as the order of a frozenset does, which would split its group.
-    """
-    if "dask.bag" not in sys.modules or not any(key_split(key).startswith(_GROUPING) for key in graph):
-        return False
-    return (
-        len(members := nodes()) > 1 or members[0]["NodeManagerPort"] != 0
-    )  # other hosts may join any node with a port
 
 
 def _with_key(node: GraphNode, key: Any) -> GraphNode:
@@ -229,7 +214,7 @@ def _name_of(node: Task) -> str:
 
 @lru_cache(1000)
 def _remote_function_for(
-    name: str, has_dependencies: bool, resources: tuple[tuple[str, float], ...], retries: int, hashes_keys: bool
+    name: str, has_dependencies: bool, resources: tuple[tuple[str, float], ...], retries: int
 ) -> RemoteFunction[..., Any]:
     """Return the remote function that runs a task. Tasks with inputs have priority, because they free memory."""
     options: dict[str, Any] = {
@@ -238,8 +223,6 @@ def _remote_function_for(
     options["resources"] = {resource: amount for resource, amount in resources if resource not in _RESOURCE_OPTIONS}
     if retries:
         options |= {"max_retries": retries, "retry_exceptions": True}
-    if hashes_keys:
-        options["runtime_env"] = {"env_vars": {"PYTHONHASHSEED": "1"}}
     return remote(_run).options(
         name=internal.DASK_TASK + name, num_returns=2, priority=int(has_dependencies), **options
     )

@@ -92,6 +92,8 @@ class Group:
         else:
             peers = [node["NodeManagerAddress"] for node in (*others, nearest) if node["Alive"]]
             address = network.local_address(nearest["NodeManagerAddress"], peers)
+            if not network.is_loopback(address):
+                network.require_trusted([nearest["NodeID"]], "a collective group on several hosts")
             store = None if self.rank else network.start_store_server(address, 0)
             host, port = self._exchange("store", None if self.rank else (address, store.port))[0]
             if self.rank:
