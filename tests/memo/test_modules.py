@@ -43,7 +43,11 @@ def results(memo):
     def call(function, *arguments):
         return zmesh.remote(memo=memo)(function).remote(*arguments)
     refs = [call(in_body), call(with_lock), call(variable), call(apply, config.scale)]
-    return zmesh.get([*refs, call(collect, *refs), call(collect, call(collect, refs[2]))])
+    refs += [call(collect, *refs), call(collect, call(collect, refs[2]))]
+    if memo:
+        with open("submitted", "w") as file:
+            file.write(str(sum(ref.source is not None for ref in refs)))
+    return zmesh.get(refs)
 
 zmesh.init("local", num_cpus=1)
 cached, plain = results("cache"), results(None)
@@ -66,7 +70,9 @@ def test_edits_and_assignments_never_bring_back_a_wrong_result(tmp_path):
     values = {"late": 1, "deeper": 1, "rate": 1, "client": 1}
     run(tmp_path, values, assigned=5)
     stored = run(tmp_path, dict.fromkeys(values, 5))
+    assert (tmp_path / "submitted").read_text() == "6", "all calls are new"
     assert run(tmp_path, dict.fromkeys(values, 5), comment="# a comment\n") == stored
+    assert (tmp_path / "submitted").read_text() == "0", "the workers have stored under the program's keys"
 
 
 @pytest.mark.slow

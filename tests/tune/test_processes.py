@@ -574,3 +574,12 @@ def test_the_train_workers_of_a_killed_trial_release_their_cpus() -> None:
     )
     assert Tuner(trainer).fit().num_errors == 1
     until(lambda: zmesh.available_resources().get("CPU") == 2)
+
+
+@pytest.mark.parametrize("syncs", [False, True])
+def test_a_trials_files_leave_another_host_only_if_they_are_synced(syncs: bool) -> None:
+    def train(config: dict[str, Any]) -> int:
+        return pathlib.Path("notes").write_text("kept")
+
+    (result,) = Tuner(train, run_config=RunConfig(sync_config=tune.SyncConfig(sync_artifacts=syncs))).fit()
+    assert pathlib.Path(result.path, "notes").exists() == (syncs or result.metrics["hostname"] == os.uname().nodename)

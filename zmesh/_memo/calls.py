@@ -53,11 +53,13 @@ class _Request(NamedTuple):
 
     Attributes:
         known: The key, or the digests so far: those of the function and of some arguments.
+        code: The digest of the function, if that uses modules which a worker imports itself.
         imported: The `Digest.imported` of the arguments.
         sources: The folders and keys of the calls behind the arguments, if they might be stored under other keys.
     """
 
     known: dict[str, str] | str
+    code: str = ""
     imported: Mapping[str, Any] = {}
     sources: tuple[tuple[Folder, str], ...] = ()
 
@@ -117,14 +119,13 @@ class Memo:
     def __init__(self, function: Callable[..., Any], path: str, version: Any) -> None:
         functools.update_wrapper(self, function)  # for logs and errors
         self._function = function
-        self._version = version
+        self._versioned = function, version
         self._folder = Folder(path)
         self._mark = read_marker(self._folder)
         module, name = (getattr(function, one, "") for one in ("__module__", "__qualname__"))
         self._place = re.sub(r"[^\w.-]+", "-", f"{module}.{name or type(function).__name__}")[-100:].lstrip(".-")
         self._checked = False
         self._code = ""
-        self._imported: Mapping[str, Any] = {}  # that of `_code`, whose pickle is a plain string
         self._classes = b""  # the `_class_digests` of the refs that the function uses
         self._excerpt: CapturedGlobals | None = None  # detects changes in the globals that the function uses
         self._signature: inspect.Signature | None = None
@@ -150,7 +151,9 @@ class Memo:
         file = self._locate(known) if None not in digests.values() else ""
         imported = {found: code for digest in digests.values() for found, code in imported_by(digest).items()}
         sources = tuple(ref.source for ref in refs if isinstance(ref, MemoizedRef) and ref.source)
-        run = functools.partial(submit, _Request(file or known, imported, sources), *args, **kwargs)
+        run = functools.partial(
+            submit, _Request(file or known, self._code_to_check(), imported, sources), *args, **kwargs
+        )
         assert self._excerpt is not None
         versions = session.values.classes.sent.current(dict.fromkeys(classes + self._excerpt.classes))
         versions |= _class_versions(refs + self._excerpt.refs)
@@ -158,7 +161,7 @@ class Memo:
             return MemoizedRef(session, file, versions, lambda: self._load_or_run(session, file, run))
         ref = run()
         memoized = MemoizedRef(session, file, versions, lambda: ref)
-        if file and (self._imported or imported or sources):
+        if file and (self._code_to_check() or imported or sources):
             memoized.source = self._folder, file
         return memoized
 
@@ -173,13 +176,17 @@ class Memo:
             self._excerpt = CapturedGlobals()
             _, self._excerpt.refs = serialization.dumps_function(self._function, captured=self._excerpt)
             self._classes = _class_digests(self._excerpt.refs)
-            self._code = _digest((self._function, self._version), _ref_digest)
-            self._imported = imported_by(self._code)
+            self._code = _digest(self._versioned, _ref_digest)
         return {_FUNCTION: self._code}
+
+    def _code_to_check(self) -> str:
+        return self._code if imported_by(self._code) else ""
 
     def for_map(self) -> Callable[..., Any]:
         """Return a callable for `map`, which looks up and caches each item's result in the worker."""
-        return functools.wraps(self._function)(functools.partial(self, _Request(self.function_digest())))
+        return functools.wraps(self._function)(
+            functools.partial(self, _Request(self.function_digest(), self._code_to_check()))
+        )
 
     def _load_or_run(self, session: "Session", file: str, run: Callable[[], ObjectRef[Any]]) -> ObjectRef[Any]:
         """Load a cached result. If it has been removed or cannot be read, recompute it."""
@@ -219,8 +226,10 @@ class Memo:
 
     def _differences(self, request: _Request, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, str]:
         """Return the digests of whatever is not as the program's key assumes."""
-        differences = {}
-        for expected, code in {**self._imported, **request.imported}.items():
+        differences, codes = {}, dict(request.imported)
+        if request.code:
+            codes[request.code] = self._versioned
+        for expected, code in codes.items():
             if (found := _first_digest(code, expected)) != expected:
                 differences[expected] = found
         if not all(folder.has(file) for folder, file in request.sources):
@@ -316,11 +325,11 @@ def _first_digest(code: Any, expected: str) -> str:
     """Return the digest that a function or class had when this process first saw the version `expected`."""
     key = id(code), expected
     if key not in _first_digests:
-        from zmesh._memo.digests import of_code
+        from zmesh._memo.digests import as_loaded
 
         while len(_first_digests) >= _CACHED_CODES_MAX:
             _first_digests.pop(next(iter(_first_digests)), None)
-        _first_digests[key] = code, of_code(code, _ref_digest)
+        _first_digests[key] = code, as_loaded(code, _ref_digest)
     return _first_digests[key][1]
 
 

@@ -88,11 +88,9 @@ def of_variables(values: dict[str, Any], of_ref: Callable[[ObjectRef[Any]], str]
 
 
 @ray_mode.durable_pickle()
-def of_code(thing: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
-    """Return the digest of a function or class as this process would run it, to compare with `Digest.imported`."""
-    hasher = _Hasher(_Pass(of_ref, as_loaded=True), [thing])
-    found: str = hasher.hash(hasher._code_of(thing))
-    return found
+def as_loaded(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
+    """Return the digest of a value with the code that this process would run, even if its files have been edited."""
+    return _digest(value, _Pass(of_ref, as_loaded=True), [])
 
 
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
@@ -186,6 +184,9 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _of_root(self, thing: Any) -> str:
         """Return the digest of a function or class. For a module-level one it is cached until something changes."""
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
+        if self._pass.as_loaded:
+            inner = _Hasher(_Pass(self._pass.of_ref, as_loaded=True), [thing])
+            return str(inner.hash(inner._code_of(thing)))
         known = _roots.get(id(thing))
         if held and known is not None and not (known[1].outdated(exactly=True) or have_changed(known[3].files)):
             _, captured, found, own = known
@@ -206,7 +207,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         self._pass.classes += captured.classes
         self._pass.files.update(own.files)
         if own.uses_modules:
-            self._pass.imported[found] = thing
+            self._pass.imported[_digest(("root", found), _Pass(str), [])] = thing
         return found
 
     def _code_of(self, thing: Any) -> Any:
