@@ -61,7 +61,8 @@ def test_tabs_in_neighboring_values_do_not_split_a_row(mode, save):
     assert source.take_all()[1:] == [{"a": "q\tr", "b": "l\nm", "c": "s\tt"}]
 
 
-@pytest.mark.parametrize("header", ["a\tb", '"a"\t"b"'])
-def test_quotes_around_tab_separated_rows_are_an_error(header, save):
+def test_quotes_around_tab_separated_rows_are_an_error_unless_the_header_is_quoted(save):
+    rows = '\n1\t"x"\n2\t"l\nm"\tz\n'
     with pytest.raises(ValueError, match="newlines_in_values"):
-        data.read_csv(save(header + '\n1\t"x"\n2\t"l\nm"\tz\n'), ragged_rows="truncate").count()
+        data.read_csv(save("a\tb" + rows), ragged_rows="truncate").count()
+    assert data.read_csv(save('"a"\t"b"' + rows), ragged_rows="truncate").count() == 2

@@ -82,7 +82,8 @@ def _values(aggregate: Any, series: Any, with_nan: set[str]) -> Any:
     value, kind = pl.col(series.name), series.dtype
     is_time = kind.is_temporal() and aggregate.kind == "std"
     if is_time or (aggregate.kind in NUMERIC and (kind.is_nested() or kind in (pl.String, pl.Binary))):
-        raise TypeError(f"{aggregate.kind} requires numbers, but the column {aggregate.on!r} has the type {kind}")
+        hint = "; if it comes from CSV, explain() shows why it is text" if kind == pl.String else ""
+        raise TypeError(f"{aggregate.kind} requires numbers, but the column {aggregate.on!r} has the type {kind}{hint}")
     if kind == pl.Null and aggregate.kind in ("std", "quantile", "approx_quantile", "count_distinct"):
         return value.cast(pl.Float64)
     if kind.is_float():

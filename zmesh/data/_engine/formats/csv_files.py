@@ -93,6 +93,8 @@ class _Rows:
                 f"{self._file.path}: some backslashes seem to be escapes; if all are, pass "
                 "parse_options=pyarrow.csv.ParseOptions(escape_char='\\\\'), or else escape_char=False"
             )
+        if self._dialect.quotes_text:  # such a writer leaves no stray quotes
+            return
         for start in [*checked.stray, *checked.suspicious]:
             shown = text[start : start + 60].decode(errors="replace")
             line = streams.line_at(self._file, self._dialect.storage, self._offset + start)

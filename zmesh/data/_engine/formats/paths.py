@@ -48,7 +48,7 @@ _DOCUMENT_NAMES = (
 )
 # A reader that does not take one of these extensions skips it silently, because it evidently names another format.
 _KNOWN_ENDINGS = (
-    *(".csv", ".json", ".jsonl", ".parquet", ".jpg", ".png", ".txt", ".md", ".pdf", ".xml", ".html"),
+    *(".csv", ".json", ".jsonl", ".parquet", ".npy", ".jpg", ".jpeg", ".png", ".txt", ".md", ".pdf", ".xml", ".html"),
     *(".yaml", ".yml", ".toml", ".ini", ".py", ".ipynb", ".sh", ".md5", ".sha256", "thumbs.db"),
 )
 _MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
