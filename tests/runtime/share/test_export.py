@@ -206,6 +206,15 @@ def test_hosts_learn_that_a_worker_uses_the_disk_directly(export):
     assert export.ask(["direct", 0], ["begin", 2]) == [["direct"], ["reply", 2, True]]
 
 
+def test_a_replaced_file_is_opened_only_for_the_lookup_that_has_just_found_it(export):
+    path = export.root + b"/file"
+    export.ask(["open", 1, 0, 1, path, protocol.READ, 0, 0])  # the file is contended from now on
+    inode = export.ask(["stat", 2, path])[0][2][0]
+    os.replace(export.root + b"/d/file", path)
+    for flags, outcome in (protocol.READ, "error"), (protocol.READ | protocol.LOOKED_UP, "reply"):
+        assert export.ask(["open", 3, 0, 1, path, flags, 0, inode])[0][0] == outcome
+
+
 def test_too_many_directories_are_refused(tmp_path):
     with pytest.raises(ConfigError, match="name one that contains them"):
         settings.describe([tmp_path] * (settings.DIRECTORIES_MAX + 1))

@@ -22,6 +22,7 @@ ENTRIES_MAX = 30_000  # the names that a host caches, and so those of the larges
 LEASE_S = 1.0  # the longest time for which a host shows what it has cached
 RECORD = struct.Struct("<QIIQ3q?")  # the fields of Attributes
 READ, WRITE, APPEND, CREATE, EXCLUSIVE, TRUNCATE = (1 << bit for bit in range(6))
+LOOKED_UP = 1 << 6  # among those flags: the inode is from a request that was made for this `open`, not from the cache
 SHARED_LOCK, EXCLUSIVE_LOCK, UNLOCK = range(3)
 END = (1 << 63) - 1  # of a locked range that includes all future bytes
 NOW = "now"  # in place of a time

@@ -73,13 +73,17 @@ class Files:
         self._pinned: list[File] = []
         self._contended_until_s = 0.0
 
-    def open(self, path: bytes, flags: int, mode: int = 0, inode: int | None = None) -> File:
+    def open(
+        self, path: bytes, flags: int, mode: int = 0, inode: int | None = None, *, is_looked_up: bool = False
+    ) -> File:
         """Open a regular file. If `inode` is given, it must be the one that a lookup has found."""
         if inode is None:
             return self._open(path, flags, mode)
         for spares in (self._pinned, *(locked.unclosed for locked in self._locked.values())):
             for file in spares:
-                if (file.path, file.flags, file.identity) == (path, flags, inode):
+                if (file.path, file.flags, file.identity) == (path, flags, inode) and (
+                    is_looked_up or self._is_named(file)
+                ):
                     spares.remove(file)
                     return file
         with contextlib.suppress(FileNotFoundError):
@@ -92,6 +96,10 @@ class Files:
         if len(self._contended) > PINNED_MAX:
             del self._contended[next(iter(self._contended))]
         raise error_of(errno.ESTALE)
+
+    def _is_named(self, file: File) -> bool:
+        status = self._tree.entry(file.path)[2]
+        return status is not None and self._tree.identities.number_of(status) == file.identity
 
     def _open(self, path: bytes, flags: int, mode: int) -> File:
         fd, status = self._tree.open(path, flags, mode)

@@ -223,7 +223,9 @@ class Session:
         self.close(handle)
         truncates_at_once = inode is None and flags & protocol.TRUNCATE and flags & protocol.WRITE
         native = _native(flags) | (os.O_TRUNC if truncates_at_once else 0)
-        file = self._open[handle] = self._files.open(path, native, mode & _FILE_MODES, inode)
+        file = self._open[handle] = self._files.open(
+            path, native, mode & _FILE_MODES, inode, is_looked_up=bool(flags & protocol.LOOKED_UP)
+        )
         if flags & protocol.TRUNCATE and not truncates_at_once and (inode is not None or os.fstat(file.fd).st_size):
             self._truncate(handle if flags & protocol.WRITE else path, 0)
         file.is_written = bool(flags & protocol.TRUNCATE)

@@ -127,8 +127,8 @@ class Files:
         if node.creation is not None:
             self._calls.hurry()
             await node.creation
-        known, writes = node.attributes, node.writes
-        opening = self._calls.call("open", sequence, handle, node.place(), flags, 0, known.inode)
+        known, writes, origin = node.attributes, node.writes, protocol.LOOKED_UP * self._listings.is_exact(worker)
+        opening = self._calls.call("open", sequence, handle, node.place(), flags | origin, 0, known.inode)
         is_here = node.paged is node.contents or self._blocks.has(node.contents, 0)
         needs_data = flags == READ and known.size and not is_here
         first_block = self._blocks.fetch(handle, 0) if needs_data else None
