@@ -119,7 +119,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
         self._capturer = Capturer(self._destination)
-        is_forked = getattr(mp_context, "get_start_method", lambda: "fork")() == "fork"
+        is_forked = getattr(mp_context, "get_start_method", lambda allow_none: "fork")(allow_none=False) == "fork"
         self._initial = Inheritance(self._destination, initial, is_forked=is_forked)
         self._exits = Exits(self._end_idle_workers)
         self._placement = Placement(options or {})
