@@ -37,6 +37,7 @@ class TaskContext:
         steps: The steps to run, if this is a part of a piece that was handed over; see `handover.Part`.
         first_row: The number of rows of the piece before that part.
         files: Where the files of that part begin.
+        has_one_host: There is no other host on which to replicate a block.
     """
 
     number: int = 0
@@ -55,6 +56,7 @@ class TaskContext:
     steps: range | None = None
     first_row: int = 0
     files: Sequence["FileStart"] = ()
+    has_one_host: bool = False
 
 
 class FileStart(NamedTuple):

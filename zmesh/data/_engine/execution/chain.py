@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -214,8 +215,9 @@ def run_chain(
     started_at = time.perf_counter()
     indices = range(len(steps)) if task.steps is None else task.steps
     source = _ChainInput(tables, steps[indices.start : indices.stop], task, rows_max)
+    store = partial(_store_replicated, has_one_host=task.has_one_host)
     if task.cutoff_s is not None:
-        source.cutoff = Cutoff(task.cutoff_s, task.block_bytes, _store_replicated, lambda: source.output_bytes)
+        source.cutoff = Cutoff(task.cutoff_s, task.block_bytes, store, lambda: source.output_bytes)
     gates: list[Gate] = []
     outputs: list[Block] = []
     last = None
@@ -224,7 +226,7 @@ def run_chain(
         try:
             for table in _apply_steps(source, steps, indices, task, rows_max, gates):
                 if last is not None:
-                    outputs.append(_store_replicated(last))
+                    outputs.append(store(last))
                 last = blocks.compact(table)
         except Exception as error:
             for name in missing_columns.unseen(diagnostics.columns):
@@ -237,7 +239,7 @@ def run_chain(
     if diagnostics.skipped and not (outputs or leftovers or (last is not None and len(last))):
         report_caught("all rows of a block were skipped because of errors")
     if last is not None and (keeps or leftovers):
-        outputs.append(_store_replicated(last))
+        outputs.append(store(last))
         last = None
     elif last is not None:
         outputs.append(Block(None, len(last), allocators.size_of(last), last.schema))
@@ -357,9 +359,10 @@ def count_live_hosts() -> int:
     return sum(node["Alive"] for node in cluster.nodes())
 
 
-def _store_replicated(table: Table | Frame) -> Block:
+def _store_replicated(table: Table | Frame, *, has_one_host: bool) -> Block:
     """Store a block that lineage cannot recompute, on two hosts if there are several."""
-    copies = min(2, count_live_hosts())
+    # While a task waits for the list of hosts, its CPU is free, and the node may start another worker for it.
+    copies = 1 if has_one_host else min(2, count_live_hosts())
     return Block(
         api.put(table, replicas=copies), len(table), allocators.size_of(table), table.schema, is_replicated=copies > 1
     )

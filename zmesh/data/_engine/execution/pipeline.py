@@ -240,6 +240,7 @@ class Pipeline:
             block_bytes=self._settings.block_bytes,
             max_bytes=self._settings.max_bytes(sum(item.bytes for item in items)),
             cutoff_s=CUTOFF_S if stage.may_hand_over else None,
+            has_one_host=self._settings.has_one_host,
         )
         if assignment.handover is None:
             return task

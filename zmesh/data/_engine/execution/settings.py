@@ -112,6 +112,11 @@ class RunSettings:
         """Whether a slow task may hand over rows. A block that `max_errored_blocks` drops must be a whole one."""
         return not (self.errors_left or internal.node_info().is_in_process)
 
+    @property
+    def has_one_host(self) -> bool:
+        """Whether all tasks run on this host."""
+        return len(self._node_cpus) == 1 and not internal.may_use_other_hosts()
+
     def task_cpus_max(self) -> int:
         """Return the number of CPUs for which to queue tasks. Pools see those tasks, and start hosts for them."""
         cpus = max(self.cpus, int(sum(internal.node_cpus().values()))) + self.pool_cpus
