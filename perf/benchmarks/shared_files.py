@@ -18,7 +18,7 @@ from tests.hosts.share.machines import FULL, Machines
 from tests.until import until
 
 RATE = 10e6
-PARTS = ("large", "small", "traffic", "start", "memory")
+PARTS = ("large", "traffic", "start", "memory")
 UNCACHED = "dir_cache=no,entry_timeout=0,attr_timeout=0,negative_timeout=0"
 PROGRAM = """
 import zlib
@@ -103,18 +103,16 @@ class Setting:
         return output, self.lab.traffic()[0][0] - before, time.monotonic() - began
 
 
-def measure(results: Round, round_trip_ms: int, parts: list[str], small_files: int) -> None:
+def measure(results: Round, round_trip_ms: int, parts: list[str]) -> None:
     """Add the figures for one round trip time."""
     label = f"at {round_trip_ms or 'under 1'} ms"
     with contextlib.ExitStack() as stack:
         setting = Setting(stack, round_trip_ms, RATE)
         setting.mount_sshfs()
-        for part, files, nbytes, size in ("large", 200, 10**6, "1 MB"), ("small", small_files, 4000, "4 kB"):
-            for system in (OURS, "sshfs") if part in parts else ():
-                row, folder = f"{files:,} files of {size} {label}, s", setting.folder(system, files, nbytes)
-                results[system][row] = float(setting.run(f"main.py process {folder}", shares=system == OURS)[0])
-                results["Ideal"][row] = files * nbytes / RATE
-                print(system, row, results[system][row], file=sys.stderr)
+        for system in (OURS, "sshfs") if "large" in parts else ():
+            row, folder = f"200 files of 1 MB {label}, s", setting.folder(system, 200, 10**6)
+            results[system][row] = float(setting.run(f"main.py process {folder}", shares=system == OURS)[0])
+            results["Ideal"][row] = 200 * 10**6 / RATE
         for system in (OURS, "sshfs") if "traffic" in parts and not round_trip_ms else ():
             run = f"main.py broadcast {setting.folder(system, 1, 50 * 10**6)}"
             results[system]["Laptop sends for 50 MB that all hosts read, MB"] = (
@@ -148,11 +146,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=PARTS, help=f"by default all: {', '.join(PARTS)}")
     parser.add_argument("--round-trips", type=int, nargs="*", default=[0, 20], metavar="MS")
-    parser.add_argument("--small-files", type=int, default=5000)
     given = parser.parse_args()
     results: Round = {OURS: {}, "sshfs": {}, "Ideal": {}}
     for round_trip_ms in given.round_trips:
-        measure(results, round_trip_ms, given.parts, given.small_files)
+        measure(results, round_trip_ms, given.parts)
     if "memory" in given.parts:
         measure_memory(results)
     print_table([results], ["Ideal"])

@@ -233,8 +233,8 @@ def main() -> None:
     parser.add_argument("programs", nargs="*", help="parts of their names, or `large`; by default all")
     parser.add_argument("--round-trips", type=int, nargs="*", default=[0, 20], metavar="MS")
     parser.add_argument("--peers", nargs="*", default=[COPY, SSHFS], choices=[COPY, SSHFS])
-    parser.add_argument("--rounds", type=int, default=3, help="of zmesh and the ideal; the peers run once")
-    parser.add_argument("--limit", type=float, default=20, help="the seconds after which sshfs is stopped")
+    parser.add_argument("--rounds", type=int, default=2, help="of zmesh and the ideal; the peers run once")
+    parser.add_argument("--limit", type=float, default=12, help="the seconds after which sshfs is stopped")
     given = parser.parse_args()
     given.systems = [OURS, IDEAL, *given.peers]
     rows, costs = [["Seconds", *given.systems, f"{OURS} / {IDEAL}"]], [["A file of 1 GB", "MB/s", "CPU s/GB"]]
