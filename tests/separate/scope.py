@@ -40,6 +40,8 @@ SIDE_CHANNELS = (
     "tests/rl/test_training.py::test_a_runner_that_dies",
     "tests/mesh/",
     "tests/compat/",
+    "tests/data/test_call_counts.py",
+    "tests/data/test_slow_functions.py::test_a_task_that_runs_again",
     "tests/data/test_datasink.py",
     "tests/data/test_failed_writes.py::test_write_sql_inserts_no_row_twice",
     "tests/data/test_failed_writes.py::test_files_that_appear_during_a_commit",
