@@ -181,7 +181,7 @@ def _csv_rows(lines: Iterable[str], separator: str, name: str) -> Iterator[tuple
     import csv
 
     csv.field_size_limit(sys.maxsize)
-    reader = csv.reader((f"{line}\n" for line in lines), delimiter=separator, skipinitialspace=True, strict=True)
+    reader = csv.reader((f"{line}\n" for line in lines), delimiter=separator, strict=True)
     try:
         for row in reader:
             if row:

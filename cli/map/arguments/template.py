@@ -111,7 +111,9 @@ class Template:
         pattern = re.compile(rf"({re.escape(marker)}|\{{(?:{inside})\}})")
         self.job_count = 1  # the value of `{##}`
         self.is_appended = append and not any(map(pattern.search, words or [marker]))
-        self.unexpanded = re.findall(r"(?<!\$)\{(\w[\w -]*?)[./]*\}", pattern.sub("", " ".join(words))) if names else []
+        self.unexpanded = (
+            re.findall(r"(?<![$%^@])\{(\w[\w -]*?)[./]*\}", pattern.sub("", " ".join(words))) if names else []
+        )
         self.numbers = [int(text) for text in re.findall(r"(?<!\$)\{(\d+)[./]*\}", " ".join(words)) if marker == "{}"]
         self._marker = marker
         self._break = _BREAK if quoting == "words" else ""

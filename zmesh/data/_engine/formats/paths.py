@@ -431,6 +431,7 @@ def list_files(
                 _check_links(folders, endings, is_text, may_skip=skips)
             infos = {entry.path: entry for entry in entries if entry.is_file}
             names, doubtful = _select_files(infos, path, endings, is_text, shown, has_default_endings)
+            doubtful = [name for name in doubtful if infos[name].size]  # an empty file is a marker
             _refuse_to_skip(wanted(doubtful) if wanted and doubtful else doubtful, shown)
             files += [
                 File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns, listed_in=path)
@@ -520,7 +521,8 @@ def _select_files(
             private.append(path)
     matching = [name for name in names if _has_extension(name, endings, is_text)]
     if has_default_endings and "" in endings:  # which would also take README and LICENSE.txt
-        matching = [name for name in matching if not is_documentation(name) or name.lower().endswith((".csv", ".tsv"))]
+        tables = {name for name in matching if without_compression(name).endswith((".csv", ".tsv"))}
+        matching = [name for name in matching if name in tables or not is_documentation(name)]
     if not (matching or private):
         present = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
         expected = " or ".join(filter(None, endings)) or "anything"
@@ -528,7 +530,8 @@ def _select_files(
     others = [
         name
         for name in {*names} - {*matching}
-        if not (is_documentation(name) or without_compression(name).endswith(_KNOWN_ENDINGS))
+        if (not is_text and without_compression(name).endswith(tuple(filter(None, endings))))  # .parquet.gzip
+        or not (is_documentation(name) or without_compression(name).endswith(_KNOWN_ENDINGS))
     ]
     return matching, sorted([*private, *others] if has_default_endings else private)
 
@@ -538,7 +541,8 @@ def _refuse_to_skip(paths: Sequence[str], shown: str) -> None:
         raise ValueError(
             f"{shown} has {plural(len(paths), 'file')} that may hold data, but would be skipped because of the "
             f"extension or a name that begins with '_': {', '.join(paths[:LISTED_MAX])}. Pass file_extensions= to "
-            "choose the extensions, partition_filter= to leave files out, or a list of all files to read"
+            "choose the extensions, with compressed ones such as 'csv.gz'; or partition_filter= to leave files out; "
+            "or a list of all files to read"
         )
 
 
