@@ -12,21 +12,27 @@ HOST_PATHS = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # another host keeps
 NAMED = "ZMESH_SEND_ENV"  # names, separated by commas, that are sent although they are on the lists below
 
 _OF_A_HOST = (
-    r"HOST(NAME)?|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|DISPLAY|TMP|TEMP|BASH_ENV|ENV|KRB5CCNAME"
+    r"HOST(NAME)?|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|DISPLAY|TMP|TEMP|BASH_ENV|KRB5CCNAME|SCRATCH"
     r"|(XDG|SSH|DBUS|LD|DYLD|ZMESH|SLURM|PBS|LSB|SGE|PMIX?|KUBERNETES|CONDA|HOMEBREW|LMOD|XPC|__CF)_\w+"
-    r"|PYTHON(HOME|EXECUTABLE)|VIRTUAL_ENV|(JAVA|CUDA|ROCM|HF)_(HOME|PATH)|(C|LIBRARY_|PKG_CONFIG_|MAN|MODULE)PATH"
+    r"|PYTHON(HOME|EXECUTABLE)|VIRTUAL_ENV|(JAVA|CUDA|ROCM|HF|TORCH)_(HOME|PATH)"
+    r"|(C|LIBRARY_|PKG_CONFIG_|MAN|MODULE)PATH|(HF_\w+|TRANSFORMERS)_CACHE|NCCL_IB_\w+"
     r"|\w+_(VISIBLE_DEVICES|SOCKET_IFNAME)|(?i:\w+_PROXY)|SSL_CERT_\w+|\w+_(CA_BUNDLE|CAINFO|CA_CERTS)"
 )
 _CREDENTIAL = (
     r"(?i).*(SECRET|PASSWORD|PASSWD|PASSPHRASE|CREDENTIAL|API_?KEY|ACCESS_KEY|PRIVATE_KEY|CONNECTION_STRING).*"
-    r"|(.*_)?(TOKEN|PASS|PWD|PAT|AUTH|COOKIE|DSN|WEBHOOK(_URL)?)|.*(?<!SORT)(?<!GROUP)(?<!JOIN)(?<!PARTITION)_KEY"
+    r"|(?!(.*_)?(BOS|EOS|PAD|UNK|SEP|CLS|MASK)_TOKEN$)(.*TOKEN|(.*_)?TOKEN_.*)"
+    r"|(.*_)?(PASS|PWD?|PAT|AUTH|AUTH_CONFIG|AUTHORIZATION|COOKIE|DSN|WEBHOOK(_URL)?)|SSHPASS|(BW|OP)_SESSION.*"
+    r"|(?!(.*_)?(SORT|GROUP|JOIN|PARTITION|PRIMARY|FOREIGN|CACHE)_KEY$).*_KEY(_?\d+)?"
     r"|AWS_(\w*PROFILE|\w+_FILE|ROLE_\w+|CONTAINER_\w+)|KUBECONFIG"
 )
-_PASSWORD_IN_VALUE = r"(?i)://[^/\s:]*:[^/\s]+@|\bpassword="
+_PASSWORD_IN_VALUE = r"(?i)://[^/\s:]*:[^/\s]+@|https?://[^/\s]+@|\b(password|pwd)=|\bbearer(\s|%20)"
+_SWITCH = r"(?i)\d{0,2}|true|false|yes|no|on|off"  # a value that is no secret, whatever its name
 
 
 def is_credential(name: str, value: str) -> bool:
     """Return whether a variable has one of the usual names of a credential, or is a URL with a password."""
+    if re.fullmatch(_SWITCH, value):
+        return False
     return bool(re.fullmatch(_CREDENTIAL, name) or re.search(_PASSWORD_IN_VALUE, value))
 
 
@@ -42,6 +48,7 @@ def portable(environment: Mapping[str, str]) -> dict[str, str]:
 
     def stays(name: str, value: str) -> bool:
         is_of_host = name in HOST_PATHS or name in PER_WORKER or re.fullmatch(_OF_A_HOST, name)
+        is_of_host = is_of_host or (name == "ENV" and "/" in value)  # the start-up file of `sh`
         return bool(is_of_host or (conda_prefix and f"{conda_prefix}/" in value)) or is_credential(name, value)
 
     return {name: value for name, value in environment.items() if name in always or not stays(name, value)}

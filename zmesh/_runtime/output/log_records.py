@@ -36,7 +36,11 @@ def pack(record: logging.LogRecord) -> bytes:
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
         fields["exc_text"] = record.exc_text or logging.Formatter().formatException(record.exc_info)  # type: ignore[arg-type]
-    return pickle.dumps((fields, _portable(error)))
+    message = None  # for the case that a stand-in does not fit its format, such as %.3f
+    if record.args and not (isinstance(record.args, tuple) and all(type(value) in PLAIN for value in record.args)):
+        with contextlib.suppress(Exception):  # the driver's handler will report it
+            message = record.getMessage()
+    return pickle.dumps((fields, _portable(error), message))
 
 
 def _portable(value: Any) -> Any:
@@ -60,8 +64,13 @@ def _restore(data: bytes, text: str, representation: str) -> Any:
 def handle(data: bytes) -> None:
     """Pass a worker's record to the filters and handlers of this process."""
     try:
-        fields, error = pickle.loads(data)
+        fields, error, message = pickle.loads(data)
         record = logging.makeLogRecord(fields)
+        if message is not None:
+            try:
+                record.getMessage()
+            except TypeError:
+                record.msg, record.args = message, ()
         if record.levelname == f"Level {record.levelno}":
             record.levelname = logging.getLevelName(record.levelno)
         if isinstance(error, BaseException):

@@ -3,6 +3,8 @@
 Records travel in a worker's stderr pipe, so they arrive before its results, and a slow handler slows the task.
 """
 
+import contextlib
+import io
 import logging
 import operator
 import os
@@ -62,11 +64,19 @@ class _Snapshot:
 
 def _describe_all(logger: logging.Logger) -> list[str] | None:
     handlers = [handler for handler in logger.handlers if type(handler) is not logging.NullHandler]
-    return list(map(_describe, handlers)) if handlers or logger.filters else None
+    return [text for handler in handlers for text in _describe(handler)] if handlers or logger.filters else None
 
 
-def _describe(handler: logging.Handler) -> str:
-    return ascii((type(handler).__qualname__, os.path.basename(getattr(handler, "baseFilename", ""))))
+def _describe(handler: logging.Handler) -> list[str]:
+    """Return the descriptions under which another process would know a handler with the same destination."""
+    places = [""]
+    if isinstance(handler, logging.FileHandler):
+        places = [handler.baseFilename]
+        with contextlib.suppress(OSError):  # the working directory has been deleted
+            places.append(os.path.relpath(handler.baseFilename))
+    elif isinstance(handler, logging.StreamHandler) and isinstance(handler.stream, io.StringIO):
+        places = []
+    return [ascii((type(handler).__qualname__, place)) for place in places]
 
 
 def take_over(config: dict[str, Any]) -> None:
@@ -98,7 +108,7 @@ class _Forwarder(logging.Handler):
                 return
             # A module that adds a handler when it is imported has done so in the driver too.
             for handler in logger.handlers[1:]:
-                if _describe(handler) in self._handlers:
+                if any(text in self._handlers for text in _describe(handler)):
                     logger.handlers.remove(handler)
             if self._is_first(record):
                 send(record)

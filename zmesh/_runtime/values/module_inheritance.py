@@ -4,6 +4,7 @@ A value that equals the driver's stays in place. Paths count as equal if they di
 home directory is.
 """
 
+import atexit
 import contextlib
 import copy
 import importlib
@@ -71,7 +72,7 @@ class Heir:
             return
         self._importing.add(thread)
         try:
-            with repeating_imports():
+            with repeating_imports(), self._without_exit_handlers():
                 yield
                 while names := [name for name in list(self._pending) if name in sys.modules]:
                     states = self._fetch([self._pending.get(name, b"") for name in names])
@@ -81,6 +82,25 @@ class Heir:
                             self._pending.pop(name, None)
         finally:
             self._importing.remove(thread)
+
+    @contextlib.contextmanager
+    def _without_exit_handlers(self) -> Iterator[None]:
+        """Keep the driver's modules from registering their functions with `atexit` again.
+
+        These would act on the driver's values, such as its temporary directory. A fork does not run them either.
+        """
+        register = atexit.register
+
+        def register_others(function: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if threading.get_ident() in self._importing and getattr(function, "__module__", None) in self._pending:
+                return function
+            return register(function, *args, **kwargs)
+
+        vars(atexit)["register"] = register_others
+        try:
+            yield
+        finally:
+            vars(atexit)["register"] = register
 
     def _update_module(self, module: types.ModuleType, state: ModuleState) -> None:
         here, there = pathlib.PurePath(str(module.__file__)), pathlib.PurePath(state.path)
