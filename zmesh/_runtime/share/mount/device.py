@@ -129,7 +129,10 @@ class Device:
 
     def finish_job(self) -> None:
         """Resolve the future of a job that the helper has done."""
-        if not (message := self.helper.recv(_MESSAGE_BYTES_MAX)):
+        message = b""
+        with contextlib.suppress(ConnectionError):  # it was killed with a job unread
+            message = self.helper.recv(_MESSAGE_BYTES_MAX)
+        if not message:
             sys.exit()
         number, result = msgpack.unpackb(message)
         if self._unsent:
