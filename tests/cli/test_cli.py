@@ -512,7 +512,7 @@ def test_stack_command_shows_a_worker_that_holds_the_gil(tmp_path: pathlib.Path)
         ("stack >/dev/full", 1, "zmesh: write error: No space left on device\n"),
         ("stack >/dev/full 2>&1", 1, ""),
         ("key import <&-", 2, "zmesh: this is not a key: "),
-        ("key import </bin/sh", 2, "zmesh: this is not a key: "),
+        ("key import </bin/sh", 2, "zmesh: <stdin>, line 1: the text is not valid UTF-8"),
     ],
 )
 def test_an_unusable_standard_stream_causes_at_most_a_one_line_error(

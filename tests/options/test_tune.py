@@ -142,7 +142,7 @@ def test_analysis_and_reporting():
 
 
 @pytest.mark.expects_warnings("tune.failed_trials", "tune.ignored_option")
-def test_run(tmp_path, caplog):
+def test_run(tmp_path):
     def first(analysis):
         return analysis.trials[0]
 
@@ -157,15 +157,10 @@ def test_run(tmp_path, caplog):
     each_matters(
         lambda **o: [trial.failures for trial in tune.run(Curve, **failing, **o).trials], max_failures=1, fail_fast=True
     )
-    tune.run(
-        Curve,
-        config=one,
-        checkpoint_freq=1,
-        checkpoint_config=tune.CheckpointConfig(),
-        max_failures=1,
-        failure_config=tune.FailureConfig(),
-    )
-    assert caplog.text.count("have no effect") == 2
+    with pytest.raises(ValueError, match="checkpoint_config conflicts"):
+        tune.run(Curve, config=one, checkpoint_freq=1, checkpoint_config=tune.CheckpointConfig())
+    with pytest.raises(ValueError, match="failure_config conflicts"):
+        tune.run(Curve, config=one, max_failures=1, failure_config=tune.FailureConfig())
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,8 @@ def portable(environment: Mapping[str, str]) -> dict[str, str]:
 
     def stays(name: str, value: str) -> bool:
         is_of_host = name in HOST_PATHS or name in PER_WORKER or re.fullmatch(_OF_A_HOST, name)
-        is_of_host = is_of_host or (name == "ENV" and "/" in value)  # the start-up file of `sh`
+        if name == "ENV" and "/" in value:  # the start-up file of `sh`
+            return True
         return bool(is_of_host or (conda_prefix and f"{conda_prefix}/" in value)) or is_credential(name, value)
 
     return {name: value for name, value in environment.items() if name in always or not stays(name, value)}

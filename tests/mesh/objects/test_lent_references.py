@@ -14,7 +14,7 @@ from zmesh import lifecycle
 
 CALLER = """
 array = numpy.ones(200_000)
-kept = zmesh.get_actor("kept")
+kept = zmesh.get_actor("kept", "both")
 boxed = [zmesh.put(array), zmesh.put([zmesh.put(array)])]
 call = kept.keep.remote([boxed[0], zmesh.get(boxed[1])[0]], {path!r}, {go_on!r})
 {wait}
@@ -53,7 +53,7 @@ def test_an_actor_keeps_the_refs_passed_by_a_killed_driver(
 
     all_nodes: list[lifecycle.RunningNode] = [nodes.start(num_cpus=2) for _ in range(hosts)]
     nodes.await_members(all_nodes[0], hosts)
-    zmesh.init(all_nodes[0].name)
+    zmesh.init(all_nodes[0].name, namespace="both")
     kept = Keeper.options(name="kept").remote()
     zmesh.get(kept.__ray_ready__.remote())
     fill = {"path": str(tmp_path / "called"), "go_on": str(tmp_path / "go on")}
