@@ -26,12 +26,12 @@ _CREDENTIAL = (
     r"|AWS_(\w*PROFILE|\w+_FILE|ROLE_\w+|CONTAINER_\w+)|KUBECONFIG"
 )
 _PASSWORD_IN_VALUE = r"(?i)://[^/\s:]*:[^/\s]+@|https?://[^/\s]+@|\b(password|pwd)=|\bbearer(\s|%20)"
-_SWITCH = r"(?i)\d{0,2}|true|false|yes|no|on|off"  # a value that is no secret, whatever its name
+_SWITCH = r"(?i)(\w*_)?(AUTH|PASS|COOKIE)=([01]|true|false|yes|no|on|off)"  # such as USE_AUTH=1
 
 
 def is_credential(name: str, value: str) -> bool:
     """Return whether a variable has one of the usual names of a credential, or is a URL with a password."""
-    if re.fullmatch(_SWITCH, value):
+    if re.fullmatch(_SWITCH, f"{name}={value}"):
         return False
     return bool(re.fullmatch(_CREDENTIAL, name) or re.search(_PASSWORD_IN_VALUE, value))
 
