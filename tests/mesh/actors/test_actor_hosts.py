@@ -56,7 +56,7 @@ def mesh(nodes: Nodes) -> Iterator[Nodes]:
         nodes.start()
     for node in nodes.all:
         nodes.await_members(node, 3)
-    zmesh.init(nodes.all[0].name)
+    zmesh.init(nodes.all[0].name, namespace="both")
     yield nodes
     zmesh.shutdown()
 
@@ -104,7 +104,7 @@ def test_actors_on_a_dead_host_die_or_restart_elsewhere(mesh: Nodes) -> None:
 def test_named_actors_resolve_from_every_host_and_survive_a_host_failure(mesh: Nodes) -> None:
     code = """
 import sys, zmesh
-zmesh.init(sys.argv[1])
+zmesh.init(sys.argv[1], namespace="both")
 print(zmesh.get(zmesh.get_actor(sys.argv[2]).add.remote()))
 """
 
@@ -136,7 +136,7 @@ def test_a_remote_actor_exits_with_its_driver(three: list[lifecycle.RunningNode]
 
 @pytest.mark.slow
 def test_a_remote_client_creates_actors_and_finds_named_actors(three: list[lifecycle.RunningNode]) -> None:
-    counter = on(three[1], name="shared").remote()
+    counter = on(three[1], name="shared", namespace="both").remote()
     assert zmesh.get(counter.add.remote()) == 1
     code = """
 import sys, zmesh
@@ -145,7 +145,7 @@ import sys, zmesh
 class Mine:
     def double(self, x): return 2 * x
 
-zmesh.init(sys.argv[1])
+zmesh.init(sys.argv[1], namespace="both")
 mine = Mine.remote()
 print(*zmesh.get([mine.double.remote(i) for i in range(50)])[-2:], zmesh.get(zmesh.get_actor("shared").add.remote()))
 """
@@ -167,7 +167,7 @@ class Mine:
         time.sleep(seconds)
         return 2 * x
 
-zmesh.init(sys.argv[1])
+zmesh.init(sys.argv[1], namespace="both")
 there, here = (Mine.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node)) for node in sys.argv[3:])
 mine, lost = there.remote(), here.remote()
 theirs = zmesh.get_actor("shared")

@@ -153,8 +153,8 @@ def test_a_caller_killed_with_calls_in_flight_does_not_block_others(
     path = tmp_path / "log"
     log = Log.options(**at(hosts[1], name="log")).remote(str(path))
     zmesh.get(log.note.remote(-1))
-    code = """
-log = zmesh.get_actor("log")
+    code = f"""
+log = zmesh.get_actor("log", {zmesh.get_runtime_context().namespace!r})
 refs = [log.note.remote(i) for i in range(100000)]
 zmesh.get(refs[10])
 print("ready", flush=True)
