@@ -163,9 +163,6 @@ EXPECTED_FAILURES = {
         "tests/mesh/integrations/test_joblib_upstream.py::test_initializer_context[parallel_config-zmesh-2]",
         "tests/mesh/integrations/test_joblib_upstream.py::test_initializer_parallel[zmesh-2]",
     ),
-    "a trial on another host runs in a directory of that host, not at the result's path": (
-        "tests/tune/test_processes.py::test_a_trial_runs_in_its_own_directory_which_is_kept_unless_empty",
-    ),
     "a custom file system refers to a directory that only the program's host has": (
         "tests/data/test_failed_writes.py::test_overwrite_works_on_a_custom_filesystem",
     ),
