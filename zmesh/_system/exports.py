@@ -16,7 +16,10 @@ SEARCH: int = getattr(os, "O_PATH", os.O_RDONLY)  # opens a directory in order t
 _EXACT_TIMES = ("ext4", "xfs", "f2fs")
 _START_WRITING = 3  # all dirty pages, without waiting for them. Source: sync_file_range(2)
 
+_LOCAL_DISKS = (*_EXACT_TIMES, "apfs", "btrfs", "exfat", "ext3", "hfs", "overlay", "tmpfs", "vfat")
+
 _has_exact_times: dict[int, bool] = {}  # by device
+_may_have_quota: dict[int, bool] = {}  # by device
 
 
 class RecordLock(NamedTuple):
@@ -92,6 +95,28 @@ def _sync_file_range() -> Any:
     function = ctypes.CDLL(None).sync_file_range
     function.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
     return function
+
+
+def may_have_quota(fd: int, path: bytes) -> bool:
+    """Return whether a write may find no space although `statvfs` shows plenty. File servers do not tell."""
+    device = os.fstat(fd).st_dev
+    if device not in _may_have_quota:
+        kind, options = (_system.file_system_type(os.fsdecode(path)), []) if is_macos() else _file_system_of(fd)
+        has_option = any("quota" in option and option != "noquota" for option in options)
+        _may_have_quota[device] = has_option or kind not in _LOCAL_DISKS
+    return _may_have_quota[device]
+
+
+def _file_system_of(fd: int) -> tuple[str, list[str]]:
+    """Return its type and options. Sources: proc_pid_fdinfo(5) and proc_pid_mountinfo(5)."""
+    with open(f"/proc/self/fdinfo/{fd}") as lines:
+        mount = next((line.split()[1] for line in lines if line.startswith("mnt_id:")), None)
+    with open("/proc/self/mountinfo", errors="replace") as lines:
+        for line in lines:
+            if line.startswith(f"{mount} "):
+                kind, *_, options = line.partition(" - ")[2].split()
+                return kind, options.split(",")
+    return "", []
 
 
 def write_through(fd: int) -> None:

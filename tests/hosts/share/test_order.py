@@ -20,7 +20,7 @@ def on_full_disk(lab, name, program):
 
 
 def beside_full_disk(lab, name, program):
-    """Only the file `empty` is on a full disk, so hosts do not expect a failure, as with a quota."""
+    """Only the file `empty` is on a full disk, so hosts do not expect a failure."""
     script = f"""mkdir /mnt/{name} /mnt/{name}-full; mount -t tmpfs -o size=4g,nr_inodes=1m none /mnt/{name}
         mount -t tmpfs -o size=4k none /mnt/{name}-full; cd /mnt/{name}-full; echo >ballast
         touch empty ../{name}/empty; chown me empty; mount --bind empty ../{name}/empty"""
@@ -43,6 +43,26 @@ def test_a_file_that_is_moved_to_a_full_disk_stays(lab):
     """
     on_full_disk(lab, "moved", program.replace("WAYS", "[str]"))
     beside_full_disk(lab, "quota", program.replace("WAYS", "[lambda source: shutil.copystat(source, 'empty')]"))
+
+
+def test_closing_waits_on_a_disk_with_quotas(lab):
+    """The full file stands for an exceeded quota, which needs a kernel module."""
+    script = """mkdir /mnt/limits /mnt/limits-full; truncate -s 3G /mnt/limits.img
+        mkfs.ext4 -q -N 200000 -J size=4 /mnt/limits.img; mount -o loop,usrquota /mnt/limits.img /mnt/limits
+        mount -t tmpfs -o size=4k none /mnt/limits-full; cd /mnt/limits-full; echo >ballast
+        touch empty ../limits/empty; chown me empty ../limits; mount --bind empty ../limits/empty"""
+    lab.as_root(0, script)
+    program = """
+    def move():
+        write("/tmp/original", "data")
+        try:
+            write("/mnt/limits/empty", "data"), os.remove("/tmp/original")
+        except OSError:
+            pass
+    error_on(1, move)
+    assert on(1, read, "/tmp/original") == "data"
+    """
+    finish(lab.program(program, share=".:/mnt/limits"))
 
 
 def test_nothing_is_changed_after_a_failed_write(lab):

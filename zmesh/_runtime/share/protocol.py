@@ -155,7 +155,7 @@ class Listed(NamedTuple):
     removed: list[bytes] | None  # None stands for all names
     newest_ns: int  # the time of the latest change in it
     is_writable: bool
-    has_room: bool  # whether its disk is far from full
+    has_room: bool  # whether its disk is far from full, and has no quota
     special: str  # a regular expression for the paths in it that may be hidden, or cannot be changed
 
 

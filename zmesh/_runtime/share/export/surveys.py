@@ -29,6 +29,7 @@ from zmesh._runtime.share.protocol import (
     Listed,
     error_of,
 )
+from zmesh._system import exports
 
 ROOM_BYTES_MIN, ROOM_FILES_MIN = 1 << 30, 100_000  # far more than hosts can write before they ask again
 _ENCODING = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
@@ -53,7 +54,8 @@ class Surveys:
             if error.errno != errno.ENOENT or isinstance(error, ExplainedError):
                 raise
         is_writable = os.access(b".", os.W_OK, dir_fd=parent)
-        return now_ns, attributes, is_writable, _has_room(parent), self._tree.special_paths(os.path.dirname(path))
+        directory = os.path.dirname(path)
+        return now_ns, attributes, is_writable, _has_room(parent, directory), self._tree.special_paths(directory)
 
     def survey(self, directories: list[Any], room: int) -> tuple[int, list[Listed | int]]:
         """List directories, each given as (path, token of the host's listing), until there is no room for more entries.
@@ -85,7 +87,7 @@ class Surveys:
                 return max(room + 1, min(2 * room, ENTRIES_MAX)), room
             special = tree.special_paths(path)
             entries, newest_ns = self._examine(fd, path, names, re.compile(special) if tree.has_rules(path) else None)
-            is_writable, has_room = os.access(b".", os.W_OK, dir_fd=fd), _has_room(fd)
+            is_writable, has_room = os.access(b".", os.W_OK, dir_fd=fd), _has_room(fd, path)
         finally:
             os.close(fd)
         new_token, changed, removed = self._compare(token, entries)
@@ -166,8 +168,10 @@ class Surveys:
             self._files.close(file)
 
 
-def _has_room(directory: int) -> bool:
+def _has_room(directory: int, path: bytes) -> bool:
     with contextlib.suppress(OSError):
+        if exports.may_have_quota(directory, path):
+            return False
         space = os.fstatvfs(directory)
         has_inodes = space.f_favail >= ROOM_FILES_MIN or not space.f_files
         return has_inodes and space.f_bavail * space.f_frsize >= ROOM_BYTES_MIN
