@@ -363,6 +363,17 @@ def test_unbatchable_task_is_not_queued_behind_an_argument_transfer(driver: Driv
     driver.core.check()
 
 
+def test_only_a_new_task_tells_workers_that_files_may_have_changed(driver: Driver) -> None:
+    task = driver.submit()
+    (first,) = driver.steal()
+    driver.receive(W, m.GiveBack([(task.seq, 0)]))
+    (again,) = driver.steal(W2)
+    driver.done(task, peer=W2)
+    driver.submit()
+    (new,) = (message for message in driver.take_sent() if isinstance(message, m.Work))
+    assert first.submitted == again.submitted != new.submitted
+
+
 def test_task_timeout_is_cancelled_when_the_worker_returns_the_task_unstarted(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, timeout_s=1.0))
     driver.steal()

@@ -208,7 +208,7 @@ class ClientCore:
             nested=self.nested,
             lineage=self.lineage,
             host_failures=self.host_failures,
-            push=self.queue_task,
+            push=self._place_task,
             describe_status=describe_status,
         )
         self.reasons = Reasons(
@@ -438,6 +438,11 @@ class ClientCore:
         if type(task) is MethodCall:
             self.actors.outgoing.push(task, now, front=front)
             return
+        self.victim.submitted += 1
+        self._place_task(task, now, front)
+
+    def _place_task(self, task: Task, now: float, front: bool) -> None:
+        """Queue a task, which a worker may have returned unstarted."""
         if type(task) is Creation:
             self.actors.starting(task, now)
         if self.host_failures.successors:

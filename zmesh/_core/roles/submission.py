@@ -51,6 +51,7 @@ class Submission:
             self._times.note(task.seq, now)
         if inputs is None and self._plain and spec.plain and not self._unschedulable.shapes:
             self._tasks.add()
+            self._victim.submitted += 1
             self._victim.push(task, now)
             return task
         task.inputs = inputs

@@ -102,7 +102,7 @@ class Victim:
         self.host_filter: HostFilter | None = None
         self._is_mesh = False  # whether there are other hosts, and therefore a choice between them
         self._recalled: WeakKeyDictionary[Task, NodeID] = WeakKeyDictionary()  # the host that each is meant for
-        self._submitted = 0  # see Work
+        self.submitted = 0  # see Work
         self._has_warned = False  # about many blocked tasks
         self.round_trip_s = 0.0  # the latest measurement for a remote worker
         self.speeds = HostSpeeds()
@@ -130,7 +130,6 @@ class Victim:
     def push(self, task: Task, now: float, *, front: bool = False) -> None:
         """Queue a task whose dependencies are ready. It is sent at once if a suitable worker is idle."""
         spec = task.spec
-        self._submitted += 1
         queue = self.queues.get(spec.shape_key)
         if queue is None:
             queue = self.queues[spec.shape_key] = TaskQueue(spec.shape_key, spec.shape)
@@ -475,7 +474,7 @@ class Victim:
             thief.enter(state)
             if was_idle and thief.is_remote:
                 thief.sent_s = now
-            self._effects.append(Send(thief.peer, Work(batch.specs, tasks, [], self._submitted)))
+            self._effects.append(Send(thief.peer, Work(batch.specs, tasks, [], self.submitted)))
             useful = queue.busy_workers
             if useful > queue.request.peak:
                 queue.request.peak = useful

@@ -128,7 +128,7 @@ class Work:
     store.
 
     `recall` lists earlier tasks to give back if they have not started. `submitted` changes whenever the client has
-    queued a task, and so tells the worker that shared files may have changed.
+    queued a task other than a returned one, and so tells the worker that shared files may have changed.
     """
 
     specs: list[Any]
