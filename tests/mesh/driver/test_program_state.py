@@ -155,6 +155,24 @@ def test_task_log_records_reach_the_drivers_log_file(tmp_path: pathlib.Path) -> 
     assert done.stdout.splitlines()[::2] == [f"ann work step {step}" for step in range(3)]
 
 
+def test_a_filter_that_a_module_adds_on_import_runs_once(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "tagged.py").write_text(
+        "import logging\n"
+        "def tag(record): record.msg = f'[tag] {record.msg}'; return True\n"
+        "log = logging.getLogger('tagged'); log.addFilter(tag)\n"
+        "def work(): log.warning('done')\n"
+    )
+    (tmp_path / "script.py").write_text(
+        "import logging, sys, tagged, zmesh\n"
+        "logging.basicConfig(stream=sys.stdout, format='%(message)s')\n"
+        "for _ in range(2): zmesh.get(zmesh.remote(tagged.work).remote())\n"
+    )
+    done = subprocess.run(
+        [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (done.stdout, done.stderr) == ("[tag] done\n" * 2, "")
+
+
 RECORDS = """
 import logging, threading, zmesh, noisy
 

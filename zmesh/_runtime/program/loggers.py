@@ -22,7 +22,7 @@ send: Callable[[logging.LogRecord], None] | None = None
 def state() -> dict[str, Any]:
     """Return the level of `logging.disable`, and {name: [level, propagate, handlers]} for the configured loggers.
 
-    The root's name is "". `handlers` describes each one, or is None if the logger has neither handlers nor filters.
+    The root's name is "". `handlers` describes each handler and filter, or is None if the logger has neither.
     """
     global _latest
     latest = _latest
@@ -64,7 +64,14 @@ class _Snapshot:
 
 def _describe_all(logger: logging.Logger) -> list[str] | None:
     handlers = [handler for handler in logger.handlers if type(handler) is not logging.NullHandler]
-    return [text for handler in handlers for text in _describe(handler)] if handlers or logger.filters else None
+    if not handlers and not logger.filters:
+        return None
+    return [*(text for handler in handlers for text in _describe(handler)), *map(_describe_filter, logger.filters)]
+
+
+def _describe_filter(check: Any) -> str:
+    definition = check if hasattr(check, "__qualname__") else type(check)
+    return f"filter {getattr(definition, '__module__', '')}.{definition.__qualname__}"
 
 
 def _describe(handler: logging.Handler) -> list[str]:
@@ -88,7 +95,24 @@ def take_over(config: dict[str, Any]) -> None:
         logger.setLevel(level)
         own = [handler for handler in logger.handlers if not isinstance(handler, _Forwarder)]
         logger.handlers = own if handlers is None else [_Forwarder(logger, handlers), *own]
+        checks = [check for check in logger.filters if not isinstance(check, _DuplicateRemover)]
+        logger.filters = checks if handlers is None else [_DuplicateRemover(logger, handlers), *checks]
     _configured[:] = config["loggers"]
+
+
+class _DuplicateRemover(logging.Filter):
+    """Removes the filters that a module adds when it is imported, because the driver applies them."""
+
+    def __init__(self, logger: logging.Logger, descriptions: list[str]) -> None:
+        super().__init__()
+        self._logger, self._descriptions = logger, descriptions
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Pass every record. This is the logger's first filter, so those that it removes do not run."""
+        checks = self._logger.filters
+        if send is not None and len(checks) > 1:
+            checks[1:] = [check for check in checks[1:] if _describe_filter(check) not in self._descriptions]
+        return True
 
 
 class _Forwarder(logging.Handler):
