@@ -1,4 +1,4 @@
-"""What the workers of an Executor inherit, as forked ones would: the variables of modules, and warning filters."""
+"""What the workers of an Executor inherit, as forked ones would: the variables of modules, and settings."""
 
 import itertools
 import os
@@ -9,7 +9,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._parallel import worker
-from zmesh._runtime.program import warning_filters
+from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value
 from zmesh._runtime.values.change_detection import user_modules
@@ -47,7 +47,8 @@ class Inheritance:
             session = get_current()
             if self._is_due and not (session and session.information.get("local")):
                 modules = self._record_modules() if user_modules() else {}
-                self._state = pickle.dumps((warning_filters.current(), modules, os.path.expanduser("~")))
+                settings = warning_filters.current(), library_settings.current()
+                self._state = pickle.dumps((*settings, modules, os.path.expanduser("~")))
             self._is_due = False
 
     def _record_modules(self) -> dict[str, int]:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from zmesh._api import functions as api
 from zmesh._parallel.callables import Pickled, Rest, Restorer
 from zmesh._parallel.memmaps import check_write
-from zmesh._runtime.program import warning_filters
+from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import main_module, pool_globals
 from zmesh.exceptions import ConfigError, StoreFullError
@@ -49,7 +49,8 @@ class Inherited(NamedTuple):
             exit_handlers.runs_native_handlers = True
         if not self.state:
             return contextlib.nullcontext
-        filters, modules, home = pickle.loads(self.state)
+        filters, settings, modules, home = pickle.loads(self.state)
+        library_settings.install(settings)
         warning_filters.install(filters)
         if not modules:
             return warning_filters.repeating_imports

@@ -322,3 +322,30 @@ with {pool}(2, initializer=keep, initargs=(whole[2],)) as pool:
         print(whole.sum(axis=1))
 """
     assert run("zmesh", script) == run("fork", script) == ("[ 6. 15. 15.  0.]\n[12. 15. 15.  0.]\n", "")
+
+
+SETTINGS = """
+import csv, decimal, locale, numpy
+decimal.getcontext().prec = 50
+numpy.seterr(divide="raise"), numpy.set_printoptions(precision=2)
+sys.setrecursionlimit(5000), csv.field_size_limit(10**7), locale.setlocale(locale.LC_COLLATE, "C.UTF-8")
+def look(_):
+    basics = sys.getrecursionlimit(), csv.field_size_limit(), locale.setlocale(locale.LC_COLLATE)
+    return basics, 1 / decimal.Decimal(7), numpy.geterr(), str(numpy.ones(1) / 3)
+"""
+LIBRARY_SETTINGS = """
+import matplotlib.style, mpmath, torch
+mpmath.mp.dps = 40
+matplotlib.style.use("ggplot"), torch.set_default_dtype(torch.float64)
+def look(_):
+    style = [matplotlib.rcParams[name] for name in ("axes.facecolor", "axes.prop_cycle")]
+    return str(mpmath.sqrt(2)), torch.zeros(1).dtype, style
+"""
+
+
+@pytest.mark.parametrize(
+    "settings", [SETTINGS, pytest.param(LIBRARY_SETTINGS, marks=pytest.mark.slow)], ids=["python", "libraries"]
+)
+def test_workers_inherit_common_settings(run, settings):
+    script = settings + "with Pool(1) as pool: print(pool.map(look, range(2)), pool.apply(look, [0]))"
+    assert run("zmesh", script) == run("fork", script)

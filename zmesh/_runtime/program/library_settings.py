@@ -1,0 +1,87 @@
+"""The settings of Python and of common libraries that change results, and that a forked worker would inherit.
+
+Only those that differ from their defaults are recorded, because a worker must import a library to apply them.
+"""
+
+import importlib.util
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+_NUMPY_ERRORS = {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
+_NUMPY_PRINTING = {"precision": 8, "threshold": 1000, "edgeitems": 3, "linewidth": 75, "suppress": False}
+_LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
+
+
+class _Setting(NamedTuple):
+    """Both functions take the module. `read` returns None or nothing for the default."""
+
+    module: str
+    read: Callable[[Any], Any]
+    write: Callable[[Any, Any], object]
+
+
+def _unless(default: Any, value: Any) -> Any:
+    return None if value == default else value
+
+
+def _changed(defaults: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
+    return {name: values[name] for name, default in defaults.items() if values[name] != default}
+
+
+def _plot_style(matplotlib: Any) -> dict[str, Any]:
+    """Reading "backend" would choose one, and a worker has no display."""
+    originals = {name: value for name, value in dict.items(matplotlib.rcParamsOrig) if name != "backend"}
+    return _changed(originals, matplotlib.rcParams)
+
+
+def _locales(locale: Any) -> dict[str, Any]:
+    current = {name: locale.setlocale(getattr(locale, name)) for name in _LOCALE_CATEGORIES}
+    return _changed(dict.fromkeys(_LOCALE_CATEGORIES, "C"), current)
+
+
+def _set_locales(locale: Any, values: dict[str, str]) -> None:
+    for name, value in values.items():
+        locale.setlocale(getattr(locale, name), value)
+
+
+_SETTINGS = (
+    _Setting("sys", lambda sys: sys.getrecursionlimit(), lambda sys, limit: sys.setrecursionlimit(limit)),
+    _Setting("decimal", lambda decimal: decimal.getcontext(), lambda decimal, context: decimal.setcontext(context)),
+    _Setting("csv", lambda csv: csv.field_size_limit(), lambda csv, limit: csv.field_size_limit(limit)),
+    _Setting("locale", _locales, _set_locales),
+    _Setting("numpy", lambda np: _changed(_NUMPY_ERRORS, np.geterr()), lambda np, errors: np.seterr(**errors)),
+    _Setting(
+        "numpy",
+        lambda np: _changed(_NUMPY_PRINTING, np.get_printoptions()),
+        lambda np, options: np.set_printoptions(**options),
+    ),
+    _Setting(
+        "mpmath", lambda mpmath: _unless(53, mpmath.mp.prec), lambda mpmath, bits: setattr(mpmath.mp, "prec", bits)
+    ),
+    _Setting(
+        "torch",
+        lambda torch: _unless("torch.float32", str(torch.get_default_dtype())),
+        lambda torch, name: torch.set_default_dtype(getattr(torch, name.removeprefix("torch."))),
+    ),
+    _Setting("matplotlib", _plot_style, lambda matplotlib, style: matplotlib.rcParams.update(style)),
+)
+
+
+def current() -> dict[int, Any]:
+    """Return the settings of this process and thread."""
+    values = {}
+    for index, setting in enumerate(_SETTINGS):
+        module = sys.modules.get(setting.module)
+        is_imported = module is not None and not getattr(module.__spec__, "_initializing", False)
+        if is_imported and (value := setting.read(module)):
+            values[index] = value
+    return values
+
+
+def install(values: dict[int, Any]) -> None:
+    """Apply what `current` has returned. A library that this host lacks needs no settings."""
+    for index, value in values.items():
+        setting = _SETTINGS[index]
+        if importlib.util.find_spec(setting.module) is not None:
+            setting.write(importlib.import_module(setting.module), value)
