@@ -5,6 +5,7 @@ They are read, not imported: a function often imports a module late because the 
 
 import contextlib
 import dis
+import functools
 import importlib.util
 import sys
 import types
@@ -14,6 +15,8 @@ from typing import Any
 
 from zmesh._base.user_modules import is_python_or_zmesh, is_user_file
 from zmesh._memo.keys import file_stamp
+
+_MODULES_MAX = 256  # whose instructions are kept
 
 _loaded_sources: dict[str, bytes] = {}  # by path: what the file held when its module was about to be imported
 
@@ -40,14 +43,19 @@ def imported_code(function: types.FunctionType, stamps: dict[str, Any], *, as_lo
             source = file.read()
         if as_loaded:
             source = _loaded_sources[path] = _loaded_sources.get(path, source) if name in sys.modules else source
-        try:
-            code = compile(source, path, "exec", dont_inherit=True, optimize=0)
-        except (SyntaxError, ValueError):  # the function will raise that, unless it avoids the import
-            found[name] = source
-            continue
-        found[name] = _without_lines(code)
-        pending += _imported_names(code, spec.parent)
+        found[name], imported = _read_module(source, path, spec.parent)
+        pending += imported
     return found
+
+
+@functools.lru_cache(_MODULES_MAX)
+def _read_module(source: bytes, path: str, package: str | None) -> tuple[Any, tuple[str, ...]]:
+    """Return the instructions of a module, and the names of those that it imports."""
+    try:
+        code = compile(source, path, "exec", dont_inherit=True, optimize=0)
+    except (SyntaxError, ValueError):  # the function will raise that, unless it avoids the import
+        return source, ()
+    return _without_lines(code), tuple(_imported_names(code, package))
 
 
 def _without_lines(code: types.CodeType) -> Any:
