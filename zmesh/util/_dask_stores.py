@@ -45,6 +45,13 @@ def split_off_stores(graph: Graph) -> tuple[Graph, Graph]:
     return remote, {key: unfused[key] for key in local}
 
 
+def with_key(node: GraphNode, key: Any) -> GraphNode:
+    """Return `node` named `key`. A node's own key may differ from its key in the graph, which breaks fusion."""
+    if node.key == key:
+        return node
+    return Alias(key, node.target) if isinstance(node, Alias) else node.substitute({}, key=key)
+
+
 def _is_store(node: Any) -> bool:
     is_dasks = isinstance(node, Task) and getattr(node.func, "__module__", None) == "dask.array.core"
     return is_dasks and getattr(node.func, "__name__", None) in _TARGET_POSITIONS
@@ -92,7 +99,7 @@ def _is_local_store(node: GraphNode, graph: Graph) -> bool:
 def _unfuse(node: GraphNode, key: Any) -> Iterator[tuple[Any, GraphNode]]:
     """Yield the tasks that dask has fused with a store, with keys of their own. The result keeps `key`."""
     if _is_store(node) or not _has_store(node):
-        yield key, Alias(key, node.target) if isinstance(node, Alias) else node.substitute({}, key=key)
+        yield key, with_key(node, key)
         return
     inner, result, names, *inputs = node.args
     keys = {old: ("store-part", repr(key), index) for index, old in enumerate([*inner, *names])}

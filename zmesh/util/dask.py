@@ -24,7 +24,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values.serialization import current_pickle
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, StoreLease, replace_partds
-from zmesh.util._dask_stores import Graph, split_off_stores
+from zmesh.util._dask_stores import Graph, split_off_stores, with_key
 from zmesh.util._private_api import private_api
 
 with private_api("dask", "2026.11"):
@@ -94,7 +94,7 @@ def _take(refs: dict[Any, ObjectRef[Any]], key: Any) -> Any:
 def _graphs_of(dsk: Any, keys: list[Any]) -> tuple[Graph, Graph]:
     """Return the tasks that these keys need: those for the mesh, and those for this process."""
     graph, _ = cull(convert_legacy_graph(dsk if hasattr(dsk, "keys") else dsk.__dask_graph__()), keys)
-    graph = {key: _with_key(node, key) for key, node in graph.items()}
+    graph = {key: with_key(node, key) for key, node in graph.items()}
     return (graph, {}) if dask.config.get(_STORE_OPTION, False) else split_off_stores(graph)
 
 
@@ -197,13 +197,6 @@ def _submit(
             if not dependents[dependency]:
                 del values[dependency]
     return {key: values[key] for key in keys}, completions
-
-
-def _with_key(node: GraphNode, key: Any) -> GraphNode:
-    """Return `node` named `key`. A node's own key may differ from its key in the graph, which breaks fusion."""
-    if node.key == key:
-        return node
-    return Alias(key, node.target) if isinstance(node, Alias) else node.substitute({}, key=key)
 
 
 def _name_of(node: Task) -> str:
