@@ -1,8 +1,9 @@
-"""Whole programs on shared directories: `python -m perf.benchmarks.shared_programs`. Needs root, sshd and sshfs.
+"""Whole programs on shared directories: `python -m perf.benchmarks.shared_programs`. Needs root, sshfs and bindfs.
 
 The machines are those of shared_files.py, on unlimited links. Each program runs in a new folder, and is timed with its
 start and exit. In the ideal, the hosts have the very directory. With the copy, `ZMESH_SHARE` is not set. With sshfs, it
 is not set either, and the program names its files in a mount without caches. Every result is compared with the ideal's.
+bindfs passes each operation on to the host's own disk, in C and without a network, so it shows what FUSE alone costs.
 """
 
 import argparse
@@ -20,7 +21,8 @@ from perf.benchmarks.shared_files import Setting
 from perf.support.table import OURS, format_number, markdown, rotated
 from tests.hosts.share.machines import HOME
 
-IDEAL, COPY, SSHFS = "Ideal", "Copy", "sshfs"
+IDEAL, COPY, SSHFS, BINDFS = "Ideal", "Copy", "sshfs", "bindfs"
+PLACES = {IDEAL: "/mnt/same", SSHFS: "/mnt/sshfs", BINDFS: "/mnt/bindfs"}
 HEAD = """
 import glob, json, os, shutil, sys, zlib, zmesh
 from pathlib import Path
@@ -179,10 +181,11 @@ def cpu_seconds() -> float:
 def run(setting: Setting, system: str, program: Program, limit_s: float) -> Run:
     """Run a program in a new folder."""
     lab, setting.count = setting.lab, setting.count + 1
-    folder = f"{ {IDEAL: '/mnt/same', SSHFS: '/mnt/sshfs'}.get(system, HOME) }/run{setting.count}"
-    home = f"{HOME}/run{setting.count}" if system == SSHFS else folder
-    variables = {"TOP": folder if system == SSHFS else ".", "ZMESH_SHARE": "." * (system in (OURS, IDEAL))}
-    variables |= {"PYTHONPATH": folder} if system == SSHFS else {}
+    folder = f"{PLACES.get(system, HOME)}/run{setting.count}"
+    is_mounted = system in (SSHFS, BINDFS)
+    home = f"{HOME}/run{setting.count}" if is_mounted else folder
+    variables = {"TOP": folder if is_mounted else ".", "ZMESH_SHARE": "." * (system in (OURS, IDEAL))}
+    variables |= {"PYTHONPATH": folder} if is_mounted else {}
     sources = {"MAKE": HEAD + textwrap.dedent(program.make), "MAIN": HEAD + textwrap.dedent(program.main)}
     script = f'mkdir -p {folder} {home}; echo "$MAIN" >{home}/main.py; cd {folder}; python -c "$MAKE"; sync -f .'
     lab.check(0, script, **sources, **variables)
@@ -203,8 +206,9 @@ def run(setting: Setting, system: str, program: Program, limit_s: float) -> Run:
     return Run(min(seconds, limit_s), cpu_s, output if seconds < limit_s else None)
 
 
-def compare(setting: Setting, given: argparse.Namespace, label: str) -> list[list[str]]:
+def compare(setting: Setting, given: argparse.Namespace, round_trip_ms: int) -> list[list[str]]:
     """Return the rows for one round trip time."""
+    label = f"{round_trip_ms or 'under 1'} ms"
     rows, ratios = [], {system: [] for system in given.systems}
     for name, program in PROGRAMS.items():
         if given.programs and not any(word in name for word in given.programs):
@@ -212,7 +216,7 @@ def compare(setting: Setting, given: argparse.Namespace, label: str) -> list[lis
         runs: dict[str, list[Run]] = {system: [] for system in given.systems}
         for number in range(given.rounds):
             for system in rotated(given.systems, number):
-                if number == 0 or system in (OURS, IDEAL):
+                if number == 0 or system in (OURS, IDEAL) or not round_trip_ms:
                     runs[system].append(run(setting, system, program, given.limit if system == SSHFS else 300))
                     print(name, label, system, runs[system][-1][:2], file=sys.stderr)
         seconds = {system: statistics.median(one.seconds for one in found) for system, found in runs.items()}
@@ -232,8 +236,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", nargs="*", help="parts of their names, or `large`; by default all")
     parser.add_argument("--round-trips", type=int, nargs="*", default=[0, 20], metavar="MS")
-    parser.add_argument("--peers", nargs="*", default=[COPY, SSHFS], choices=[COPY, SSHFS])
-    parser.add_argument("--rounds", type=int, default=2, help="of zmesh and the ideal; the peers run once")
+    parser.add_argument("--peers", nargs="*", default=[COPY, SSHFS, BINDFS], choices=[COPY, SSHFS, BINDFS])
+    parser.add_argument("--rounds", type=int, default=2, help="on a slow link, the peers run once")
     parser.add_argument("--limit", type=float, default=12, help="the seconds after which sshfs is stopped")
     given = parser.parse_args()
     given.systems = [OURS, IDEAL, *given.peers]
@@ -246,10 +250,17 @@ def main() -> None:
                 setting.lab.as_root(
                     machine, f"mkdir -p {same} /mnt/same; chown me {same}; mount --bind {same} /mnt/same"
                 )
+            if BINDFS in given.systems:
+                setting.lab.as_root(0, f"mkdir /mnt/bindfs; mount --bind {same} /mnt/bindfs")
+                for host in 1, 2:
+                    options = "attr_timeout=0,entry_timeout=0"
+                    setting.lab.as_root(
+                        host, f"mkdir /mnt/bindfs; bindfs -o {options} {same} /mnt/bindfs >/dev/null 2>&1"
+                    )
             if SSHFS in given.systems:
                 setting.mount_sshfs()
             run(setting, OURS, LARGE["Neither"], 300)
-            rows += compare(setting, given, f"{round_trip_ms or 'under 1'} ms")
+            rows += compare(setting, given, round_trip_ms)
             if not round_trip_ms and "large" in (given.programs or ["large"]):
                 runs = {name: run(setting, OURS, program, 300) for name, program in LARGE.items()}
                 start = runs.pop("Neither")
