@@ -51,6 +51,39 @@ def fit(trainer, function, ranks=2):
 """
 
 
+OTHER_GROUPS = """
+from zmesh import rl
+from zmesh.util import collective
+
+@zmesh.remote(num_cpus=2)
+class Rank:
+    def add(self, rank):
+        collective.init_collective_group(2, rank, backend="gloo")
+        collective.allreduce(np.ones(1))
+
+def add():
+    ranks = [Rank.remote() for _ in range(2)]
+    calls = [actor.add.remote(rank) for rank, actor in enumerate(ranks)]
+    try:
+        zmesh.get(zmesh.wait(calls)[0])
+    finally:
+        [*map(zmesh.kill, ranks)]
+
+def learn():
+    config = rl.PPOConfig().environment("CartPole-v1").set(num_env_runners=0, num_learners=2, num_cpus_per_learner=2)
+    config.build_algo().train()
+
+def error_of(function):
+    try:
+        function()
+    except Exception as error:
+        return str(error)
+
+zmesh.init()
+print(json.dumps([error_of(add), error_of(learn)]))
+"""
+
+
 def fit(cluster, arguments):
     return cluster.ask(0, f"{PROGRAM}\nfit({arguments})", seconds=240)
 
@@ -105,6 +138,9 @@ def test_frameworks_listen_beyond_loopback_only_on_nodes_that_trust_their_networ
         assert fit(cluster, "train.DataParallelTrainer, listening, 4") == []
         for trainer in ("TorchTrainer", "JaxTrainer", "XGBoostTrainer"):
             assert "--trusted-network" in fit(cluster, f"{trainer}, listening, 4")
+        collective, learners = cluster.ask(0, OTHER_GROUPS, seconds=240)
+        assert "a collective group on several hosts would open ports" in collective
+        assert "learners on several hosts would open ports" in learners
 
 
 def test_training_works_over_ipv6():

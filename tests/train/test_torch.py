@@ -217,10 +217,13 @@ def test_the_mesh_store_answers_like_that_of_torch() -> None:
 
     from zmesh._runs.mesh_store import MeshStore
 
-    store = MeshStore(key_values.start(), timedelta(seconds=0.1))
+    store = MeshStore(actor := key_values.start(), timedelta(seconds=0.1))
     assert answers(torch.distributed.PrefixStore("p", store)) == answers(torch.distributed.HashStore())
     with pytest.raises(RuntimeError, match="no rank has set missing"):
         store.get("missing")
+    zmesh.kill(actor)
+    with pytest.raises(torch.distributed.DistStoreError, match="the store of rank 0 is lost"):
+        store.get("a")
 
 
 def test_the_indices_of_a_random_sampler_are_split() -> None:
