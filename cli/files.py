@@ -12,6 +12,7 @@ from typing import Any, BinaryIO
 
 import click
 
+from zmesh._base.own_work import own_work
 from zmesh.exceptions import ActorNotFoundError, ConfigError, MeshError, NotRunningError, ObjectLostError
 
 PART_BYTES = 8 << 20
@@ -19,6 +20,7 @@ _NAME, _NAMESPACE = "files of `zmesh put`", "zmesh"  # `zmesh down` prints this 
 _FILE = click.argument("names", metavar="NAME...", nargs=-1, required=True)
 
 
+@own_work
 class FileRegistry:
     """The actor that maps each stored name to the original file name and the references to the file's parts."""
 

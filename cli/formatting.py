@@ -102,3 +102,8 @@ def error_line(text: str, error_type: str) -> str:
         if found := named.search(part):
             return found[1]
     return text.partition("\n")[0].strip()
+
+
+def missing_records(hosts: Sequence[str]) -> list[str]:
+    """Return the notice about hosts that have taken their records with them, if there are any."""
+    return [f"what ran on {', '.join(hosts)} is missing, because its node has ended"] if hosts else []

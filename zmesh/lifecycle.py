@@ -289,7 +289,8 @@ def stacks(name: str | None = None) -> list[tuple[str, str]]:
     for record in filter(None, records):
         run_dir = rundir.RunDir(record["path"])
         for pid, what in stack_dumps.processes_of(record["pid"]):
-            found.append((f"{what} {pid} of node {record['name'] or record['node']}", stack_dumps.read(run_dir, pid)))
+            if text := stack_dumps.read(run_dir, pid, what):
+                found.append((f"{what} {pid} of node {record['name'] or record['node']}", text))
     return found
 
 

@@ -11,7 +11,7 @@ import click
 from zmesh.exceptions import ConfigError
 from zmesh.watch._ids import short
 
-from ..formatting import ago, error_line, plain_lines, size, span, table
+from ..formatting import ago, error_line, missing_records, plain_lines, size, span, table
 from ..options import JSON, NODE
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def _print_result(result: dict[str, Any], as_json: bool, show: Callable[[list[An
         click.echo(show(rows) if rows else none)
         if result.get("more"):
             click.echo(f"... and {result['more']:,} more; --limit shows more")
-    for text in result.get("silent", ()):
+    for text in (*result.get("silent", ()), *missing_records(result.get("missing", ()))):
         click.echo(f"zmesh: {text}", err=True)
 
 

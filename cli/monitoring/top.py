@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..formatting import ago, cut, error_line, plain, size, span, table
+from ..formatting import ago, cut, error_line, missing_records, plain, size, span, table
 from ..options import JSON, NODE
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 REFRESH_INTERVAL_S = 1.0
 SORTS = ("total_s", "running", "queued", "failed", "longest_s")  # the s key cycles through these
-PART_NAMES = {"starved": "idle with work queued", "copy": "waiting for the network"}
+PART_NAMES = {"waiting": "tasks waiting", "starved": "idle with work queued", "copy": "waiting for the network"}
 KEYS = "q quit   s sort: {}   f failures   w waits   up, down, enter: tasks of a function"
 _CLEAR, _BOLD, _PLAIN, _REVERSE = "\x1b[H\x1b[2J", "\x1b[1m", "\x1b[0m", "\x1b[7m"
 
@@ -62,14 +62,14 @@ def overview_lines(now: Any, sort: str, lines_max: int, chosen: int = -1) -> lis
         f"{now['cpus']['busy']:g} of {now['cpus']['total']:g} CPUs busy   {tasks['per_s']:g} tasks/s{rest}   "
         f"memory {size(memory['used'])} of {size(memory['total'])}",
         "last minute: " + _spent(now["spent"]),
-        *(f"! {plain(text)}" for text in now["silent"]),
+        *(f"! {plain(text)}" for text in (*now["silent"], *missing_records(now["missing"]))),
     ]
     rows_max = max(4, (lines_max - len(summary) - 8) // 4)
     if now["waits"]:
         summary += ["", *waits(now["waits"][:rows_max]).split("\n")]
     if now["failures"]:
         summary += ["", *failures(now["failures"][:rows_max]).split("\n")]
-    rows = sorted(now["functions"], key=lambda row: -row[sort])
+    rows = _sorted(now, sort)
     functions = [
         (
             row["function"],
@@ -87,6 +87,11 @@ def overview_lines(now: Any, sort: str, lines_max: int, chosen: int = -1) -> lis
     if 0 <= chosen < len(rows):
         lines[chosen + 1] = f"{_REVERSE}{lines[chosen + 1]}{_PLAIN}"
     return [*summary, "", *lines][:lines_max]
+
+
+def _sorted(now: Any, sort: str) -> list[Any]:
+    """Return the functions, with those that have unfinished tasks first."""
+    return sorted(now["functions"], key=lambda row: (not row["running"] + row["queued"] + row["waiting"], -row[sort]))
 
 
 def _spent(spent: Any) -> str:
@@ -178,7 +183,7 @@ class _Screen:
                     self._draw(now)
 
     def _typed(self, typed: str, now: Any) -> None:
-        rows = sorted(now["functions"], key=lambda row: -row[SORTS[self._sort]])
+        rows = _sorted(now, SORTS[self._sort])
         if typed in ("q", "\x1b"):
             self._view = ""
         elif typed == "s":

@@ -1,6 +1,6 @@
 """Make the pictures of the dashboard that the documents show: `python -m docs.pictures.make` in the root of the clone.
 
-Three nodes of this machine stand for three hosts. Their tasks sleep, so that two cores are enough for 24 workers. Needs
+Nodes of this machine stand for hosts, so it should be otherwise idle. Needs
 Chromium, Pillow and the `watch` extra.
 """
 
@@ -22,26 +22,33 @@ HERE = pathlib.Path(__file__).parent
 BYTES_MAX = 150_000
 
 
+def compute(seconds: float) -> None:
+    """Keep a core busy."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        pass
+
+
 @zmesh.remote(max_retries=0)
 def parse_columns(number: int) -> int:
-    """Read a file, of which one in a hundred has a hole."""
+    """Read a file, of which some have a hole."""
     print(f"file {number:05}")
-    time.sleep(random.uniform(0.2, 0.7))
-    return int(float("n/a" if number % 97 == 3 else "1"))
+    compute(random.uniform(0.1, 0.3))
+    return int(float("n/a" if number % 37 == 3 else "1"))
 
 
 @zmesh.remote
 def summarize(number: int) -> int:
     """Take longer."""
-    time.sleep(random.uniform(0.8, 2.2))
+    compute(random.uniform(0.4, 1.0))
     return number
 
 
 @zmesh.remote(max_retries=0)
 def fetch(number: int) -> int:
     """Ask a server that does not always answer."""
-    time.sleep(random.uniform(1.0, 4.0))
-    if number % 41 == 7:
+    time.sleep(random.uniform(0.5, 1.5))
+    if number % 48 == 16:
         raise TimeoutError("no answer from 10.0.0.7:5432 within 4 s")
     return number
 
@@ -49,7 +56,7 @@ def fetch(number: int) -> int:
 @zmesh.remote(resources={"licence": 1})
 def solve(number: int) -> int:
     """Use something of which there is one."""
-    time.sleep(9)
+    compute(9)
     return number
 
 
@@ -67,20 +74,20 @@ def work() -> list[zmesh.ObjectRef[int]]:
 
 def wait() -> list[zmesh.ObjectRef[int]]:
     """Let many calls need what one has, beside a little other work."""
-    return [solve.remote(number) for number in range(40)] + [summarize.remote(number) for number in range(90)]
+    return [solve.remote(number) for number in range(40)] + [summarize.remote(number) for number in range(20)]
 
 
 @contextlib.contextmanager
-def mesh() -> Iterator[str]:
-    """Start three nodes, and return the address of their dashboard."""
+def mesh(names: list[str], cpus: int) -> Iterator[str]:
+    """Start some nodes, and return the address of their dashboard."""
     with tempfile.TemporaryDirectory(prefix="zp-") as folder:
         os.environ |= {"XDG_RUNTIME_DIR": folder, "XDG_CONFIG_HOME": folder}
         started: list[lifecycle.RunningNode] = []
         try:
-            for name in ("oak", "elm", "ash"):
+            for name in names:
                 join = [lifecycle.parse_address(started[0].address)] if started else []
                 resources = {} if started else {"licence": 1}
-                started.append(lifecycle.start(name, {"num_cpus": 8, "join": join, "resources": resources}))
+                started.append(lifecycle.start(name, {"num_cpus": cpus, "join": join, "resources": resources}))
             with zmesh.init("oak", log_to_driver=False):
                 yield zmesh.dashboard(0).url
         finally:
@@ -105,12 +112,12 @@ def main() -> None:
     """Make them all."""
     with browser() as tab:
         tab.look(1280, 1000, scale=1.5)
-        with mesh() as address:
+        with mesh(["oak", "elm"], max(1, (os.cpu_count() or 2) // 2)) as address:
             refs = work()
             tab.open(address)
             picture(tab, "dashboard.png", "TimeoutError", 45, 960)
             del refs
-        with mesh() as address:
+        with mesh(["oak", "elm"], 2) as address:
             refs = wait()
             tab.open(address)
             picture(tab, "waits.png", "idle with work queued", 35, 960)

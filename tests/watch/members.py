@@ -5,6 +5,7 @@ MEMBERS = [
     {
         "node": NODE.hex(),
         "name": "a",
+        "host": "a",
         "state": "alive",
         "total": {"CPU": 4.0},
         "available": {"CPU": 3.0},

@@ -151,16 +151,17 @@ late.inc(), sizes.observe(3), Gauge("level").set(1)
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warnings("connect.lost_metrics")
-def test_only_a_remote_client_warns_of_counts_that_were_not_scraped(tmp_path):
+def test_the_counts_of_a_remote_client_outlive_it(tmp_path):
     with nodes_in(tmp_path) as nodes:
         node = nodes.start()
-        member, client = (
-            subprocess.run([sys.executable, "-c", REMOTE_CLIENT, to], capture_output=True, text=True, timeout=120)
-            for to in (node.name, node.address)
-        )
-    assert (member.returncode, member.stderr) == (0, "")
-    assert "since the last scrape is lost: late, sizes. " in client.stderr
+        for to in node.name, node.address:
+            done = subprocess.run(
+                [sys.executable, "-c", REMOTE_CLIENT, to], capture_output=True, text=True, timeout=120
+            )
+            assert (done.returncode, done.stderr) == (0, "")
+        with Watch(node.name) as watch:
+            totals = {family["name"]: family["samples"][0][2] for family in watch.metrics()}
+    assert (totals["scraped_total"], totals["late_total"]) == (2, 4)
 
 
 @pytest.fixture(scope="module")

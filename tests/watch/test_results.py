@@ -48,10 +48,10 @@ def test_hosts_with_the_same_name_are_named_by_address() -> None:
     assert unique_names([("a", "::1", "[::1]:1"), ("a", "::1", "[::1]:4"), ("", "", "")]) == ["[::1]:1", "[::1]:4", ""]
 
 
-def worker(pid: int, *runs: tuple[int, float, float, int], count: int = 1) -> Row:
+def worker(pid: int, *runs: tuple[int, float, float, int], count: int = 1, cpu_permille: int = 1000) -> Row:
     """Return the row of a worker that ran (seq, start, end, outcome), in seconds before NOW."""
     data = b"".join(
-        RUN.pack(OWNER, seq, 1000.0 - start, 1000.0 - end, start - end, count, 0, 0, 0, outcome, 0, 0)
+        RUN.pack(OWNER, seq, 1000.0 - start, 1000.0 - end, start - end, count, 0, 0, 0, outcome, 0, cpu_permille)
         for seq, start, end, outcome in runs
     )
     return WorkerRuns(
@@ -82,12 +82,13 @@ def test_cpu_time_breakdown_adds_up_and_separates_starvation_from_idle_time() ->
 
 
 def test_running_actor_calls_are_shown_and_overlapping_calls_share_the_cpu_time() -> None:
-    """One actor ran three concurrent calls for 20 s. Another has been running one call for 10 s."""
-    actor = worker(1, (1, 50.0, 31.0, FINISHED), (2, 51.0, 31.0, FINISHED), (3, 50.0, 31.0, FINISHED))
-    running = PendingGroup("g", "RUNNING", 1, f"{NODE.hex()} 2", "", 0, NOW - 10, OWNER, 4, 0.0)
+    """One actor ran three concurrent calls for 20 s. Another has used 4 s of CPU time in a call of 10 s."""
+    runs = (1, 50.0, 31.0, FINISHED), (2, 51.0, 31.0, FINISHED), (3, 50.0, 31.0, FINISHED)
+    actor = worker(1, *runs, cpu_permille=250)
+    running = PendingGroup("g", "RUNNING", 1, f"{NODE.hex()} 2", "", 0, NOW - 10, OWNER, 4, 4.0)
     now = overview_of(actor, running)
-    functions = {part.get("name"): part["seconds"] for part in now["spent"]["parts"]}
-    assert functions == pytest.approx({"f": 20.0, "g": 10.0, None: 210.0})
+    functions = {part.get("name", part["kind"]): part["seconds"] for part in now["spent"]["parts"]}
+    assert functions == pytest.approx({"f": 14.5, "g": 4.0, "waiting": 11.5, "idle": 210.0})
     ((lane),) = now["lanes"]["rows"]
     assert (lane["pid"], [run[:2] for run in lane["runs"]]) == (2, [[NOW - 10, None]])
 
@@ -216,6 +217,7 @@ def test_hyperparameter_search_rows_are_built_from_tune_metrics() -> None:
         "metric": "loss",
         "mode": "min",
         "best": 0.5,
+        "ended_s": None,
     }
 
 
@@ -238,10 +240,10 @@ def test_deployment_rows_are_built_from_serve_metrics() -> None:
     rows += [metric("requests", 7.0, status="200"), metric("requests", 2.0, status="502")]
     rows += [metric("request_seconds", number, part) for part, number in (("0.1", 3), ("0.01", 6), ("sum", 1))]
     rows += [metric("replicas", 0.0, node="a", deployment="Old")]
-    (deployment,) = served_rows(rows)
+    health = {"application": "shop", "deployment": "Model", "status": "HEALTHY", "message": ""}
+    (deployment,) = served_rows([*rows, ActorReport("deployment", json.dumps(health))])
     assert deployment == {
-        "application": "shop",
-        "deployment": "Model",
+        **health,
         "replicas": 3,
         "hosts": 2,
         "answered": 9,

@@ -253,6 +253,7 @@ class Simulated:
             "waits": self._waits(now),
             "failures": self.failures(limit=20)["rows"],
             "functions": functions,
+            "missing": [self._name(host) for host in range(self.scene.dead)],
             "silent": [],
         }
 
@@ -270,6 +271,7 @@ class Simulated:
                 "why": f"{kind.name} waits for slot 1: {kind.name} (pid 4109) has held it for 41 s",
                 "since_s": now - 312,
                 "task_id": self._task_id(0, -1),
+                "is_plain": False,
             },
             {
                 "count": 3,
@@ -279,6 +281,7 @@ class Simulated:
                 "why": f"publish waits for its arguments: {kind.name} has not begun",
                 "since_s": now - 25,
                 "task_id": self._task_id(0, -2),
+                "is_plain": False,
             },
             {
                 "count": 1_778,
@@ -288,6 +291,7 @@ class Simulated:
                 "why": "transform is queued behind 24 others for CPU 1",
                 "since_s": now - 60,
                 "task_id": self._task_id(0, -3),
+                "is_plain": True,
             },
         ]
 
@@ -509,6 +513,27 @@ class Simulated:
             "cursor": str(int(now * 2)),
         }
 
+    def actors(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
+        rows = [
+            {
+                "actor_id": self._task_id(0, number) + "00000001",
+                "class_name": kind.name,
+                "name": kind.name,
+                "namespace": "",
+                "state": "ALIVE" if number else "DEAD",
+                **self._place(0),
+                "pid": 4100 + number,
+                "job": "",
+                "restarts": number,
+                "calls": 3 * number,
+                "runs": f"{kind.name}.query" if number else "",
+                "since_s": self.clock() - 2 if number else None,
+                "why": "" if number else "it was killed with zmesh.kill()",
+            }
+            for number, kind in enumerate(self.scene.kinds)
+        ]
+        return {"rows": rows[:limit], "more": max(0, len(rows) - limit)}
+
     def jobs(self) -> dict[str, Any]:
         now = self.clock()
         states = [("RUNNING", None, None), ("SUCCEEDED", 0, now - 900), ("FAILED", 1, now - 4000)]
@@ -527,6 +552,7 @@ class Simulated:
                     "ended_s": ended,
                     "why": "ValueError: no such column: 'price'" if code else "",
                     "tail": "read 3 files\nValueError: no such column: 'price'\n" if code else "",
+                    "program": "",
                 }
                 for number, (name, (state, code, ended)) in enumerate(
                     zip(("survey", "nightly", "import"), states[: self.scene.jobs], strict=False)
@@ -553,6 +579,7 @@ class Simulated:
                     "metric": "loss",
                     "mode": "min",
                     "best": 1 / (1 + now % 40),
+                    "ended_s": None,
                 }
                 for number in range(self.scene.jobs - 1)
             ],
@@ -560,6 +587,8 @@ class Simulated:
                 {
                     "application": "shop",
                     "deployment": name,
+                    "status": "HEALTHY" if name == "Front" else "UNHEALTHY",
+                    "message": "" if name == "Front" else "its health check has raised OSError",
                     "replicas": 4,
                     "hosts": 2,
                     "answered": int(now) * 100,

@@ -20,7 +20,7 @@ pytestmark = [
 ]
 pytest.importorskip("uvicorn", reason="in the extra `watch`")
 
-SCREENS = ("", "tasks", "hosts", "memory", "logs", "jobs", "profile")
+SCREENS = ("", "tasks", "actors", "hosts", "memory", "logs", "jobs", "profile")
 
 
 class Clock:
@@ -116,8 +116,8 @@ def test_the_keyboard_reaches_screens_and_the_runs_of_workers(tab: Browser) -> N
         tab.press("ArrowDown", "ArrowLeft")
         tab.until(", started")
         tab.press("Enter")
-        tab.until("Run it locally")
-        tab.press("3")
+        tab.until("Attempt")
+        tab.press("4")
         tab.until("1 host")
 
 

@@ -4,6 +4,7 @@ import inspect
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._base.own_work import is_own_work
 from zmesh._base.user_modules import is_zmesh_module
 from zmesh._options import arguments as signatures
 from zmesh._options.actors import ASYNC_CONCURRENCY, ActorOptions, MethodOptions
@@ -26,6 +27,7 @@ class Description:
         max_pending_calls: As in the actor's options.
         groups: The names of the actor's concurrency groups.
         is_internal: Whether it is one of zmesh's async actors, whose calls end when nobody awaits them any more.
+        own_work: The methods that monitoring leaves out.
     """
 
     name: str
@@ -35,6 +37,7 @@ class Description:
     max_pending_calls: int
     groups: tuple[str, ...]
     is_internal: bool = False
+    own_work: tuple[str, ...] = ()
 
 
 def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
@@ -59,8 +62,16 @@ def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
     concurrency = options.max_concurrency or (ASYNC_CONCURRENCY if is_async else 1)
     ordered = concurrency == 1 and not groups
     is_internal = is_async and any(is_zmesh_module(str(base.__module__)) for base in cls.__mro__)
+    own_work = [name for name in methods if is_own_work(cls) or is_own_work(getattr(cls, name, None))]
     description = Description(
-        cls.__qualname__, methods, ordered, options.max_task_retries, options.max_pending_calls, groups, is_internal
+        cls.__qualname__,
+        methods,
+        ordered,
+        options.max_task_retries,
+        options.max_pending_calls,
+        groups,
+        is_internal,
+        ("__zmesh_ready__", "__zmesh_terminate__", *own_work),
     )
     return is_async, description
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._api.actor_description import Description
 from zmesh._api.cluster import resolve_addresses
 from zmesh._api.registration import in_environment
+from zmesh._base.own_work import OWN, is_own_work
 from zmesh._core.actors.last_state import FINISH, MOVE
 from zmesh._core.shapes import host_of
 from zmesh._options import actors as actor_options
@@ -38,6 +39,8 @@ def register_actor_class(
     startup_only = dict.fromkeys(cpu, UNIT) if options.num_cpus is None else {}
     environment = session.environments.of_task(options.runtime_env)
     worker_options: dict[str, Any] = {"max_calls": 1}
+    if is_own_work(cls):
+        worker_options[OWN] = True
     group = task_options.group_of(task, parent_group)
     if group is not None:
         worker_options["group"] = group
@@ -86,6 +89,8 @@ def register_method(
     worker_options: dict[str, Any] = {"method": name}
     if description.is_internal:
         worker_options["internal"] = True
+    if name in description.own_work:
+        worker_options[OWN] = True
     if options.concurrency_group:
         worker_options["group"] = options.concurrency_group
     if options.generator_backpressure and options.generator_backpressure > 0:

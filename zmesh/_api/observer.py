@@ -33,6 +33,17 @@ def publish(kind: str, facts: list[dict[str, Any]]) -> None:
     actor_reports.facts[kind] = [json.dumps(fact) for fact in facts]
 
 
+def keep(kind: str, fact: dict[str, Any]) -> None:
+    """Like `publish`, for one final fact, which the mesh keeps after this program has ended."""
+    from zmesh._core.effects import Send
+    from zmesh._wire.messages.monitoring import Keep
+    from zmesh._wire.rows import ActorReport
+
+    session = api.auto_init()
+    with session.reactor.turn(poll=False):
+        session.core.effects.append(Send(session.core.node, Keep([ActorReport(kind, json.dumps(fact)).pack()])))
+
+
 class Observer:
     """Queries a mesh through one of its nodes, and submits no work.
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zmesh._api.cluster import resolve_addresses
+from zmesh._base.own_work import OWN, is_own_work
 from zmesh._options import tasks as task_options
 from zmesh._options.tasks import TaskOptions
 from zmesh._wire.constraints import ENVIRONMENT
@@ -44,6 +45,8 @@ def register_function(
         worker_options["function"] = f"{getattr(named, '__module__', '')}.{named.__qualname__}:{line}"
     if retry:
         worker_options["retry"] = True
+    if is_own_work(function):
+        worker_options[OWN] = True
     group = task_options.group_of(options, parent_group)
     if group is not None:
         worker_options["group"] = group

@@ -41,7 +41,8 @@ class HostCalls:
         is_output_blocked: Returns whether a worker is unable to print because the driver is not reading the output.
         recorded: Called with (query, clock, now). Returns the rows that workers have recorded, and the number of rows
             omitted.
-        keep_metrics: Stores the metrics of a driver that is exiting.
+        keep: Stores the rows of a Keep message, which has arrived at the given time.
+        relay: Returns the member that relays for this node, or b"" if this is not a remote client's node.
         share_ability: What this host can mount, and what limits that; see _runtime/share/ability.py.
         share_frame: Called with (job, node, frame) to pass another node's frame to the agent of shared directories.
         check_share: Called with (job, configuration, callback) to learn why workers could not see a job's directories.
@@ -74,7 +75,8 @@ class HostCalls:
     is_stopped: Callable[[int], bool] = lambda pid: False
     is_output_blocked: Callable[[PeerID], bool] = lambda worker: False
     recorded: Callable[[Query, float, float], tuple[list[Any], int]] = lambda query, clock, now: ([], 0)
-    keep_metrics: Callable[[list[Any]], None] = lambda rows: None
+    keep: Callable[[list[Any], float], None] = lambda rows, now: None
+    relay: Callable[[], NodeID] = bytes
     share_ability: tuple[str, ...] = ()
     share_frame: Callable[[PeerID, NodeID, bytes], None] = lambda job, node, frame: None
     check_share: Callable[[PeerID, dict[str, Any], Callable[[str], None]], None] = lambda job, config, then: then("")

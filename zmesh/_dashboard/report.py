@@ -24,6 +24,7 @@ def render(source: "Source") -> str:
         "report": {"made_s": time.time()},
         "now": source.now(),
         "tasks": source.tasks(limit=ROWS_MAX),
+        "actors": source.actors(limit=ROWS_MAX),
         "hosts": source.hosts(),
         "failures": source.failures(limit=ROWS_MAX),
         "objects": source.objects(limit=ROWS_MAX),

@@ -33,6 +33,7 @@ _PARAMETERS = {
     "tasks": ("state", "function", "job", "node", "limit", "cursor"),
     "task": ("task_id",),
     "failures": ("limit",),
+    "actors": ("state", "function", "job", "limit"),
     "hosts": (),
     "objects": ("limit",),
     "logs": ("job", "task", "actor", "function", "node", "grep", "since_s", "tail", "cursor"),

@@ -9,6 +9,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._base.log import warn
+from zmesh._base.own_work import own_work
 from zmesh._core.actors.directory import OWNER_EXITED
 from zmesh._core.effects import Send
 from zmesh._core.records import Actor
@@ -56,6 +57,7 @@ class _Instance:
     group: bytes = b""
 
 
+@own_work
 class Supervisor:
     """The supervisor actor. A background thread steps the table; one lock guards all state."""
 

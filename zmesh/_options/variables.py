@@ -10,6 +10,7 @@ GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 PER_WORKER = (*GPUS, "OMP_NUM_THREADS")  # each worker sets these for the CPUs and GPUs of its task
 HOST_PATHS = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # another host keeps its own even if the program sets them
 NAMED = "ZMESH_SEND_ENV"  # names, separated by commas, that are sent although they are on the lists below
+POST_MORTEM = ("ZMESH_POST_MORTEM", "RAY_DEBUG_POST_MORTEM")  # if one is 1, a task that raises waits in the debugger
 
 _OF_A_HOST = (
     r"HOST(NAME)?|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|DISPLAY|TMP|TEMP|BASH_ENV|KRB5CCNAME|SCRATCH"
@@ -43,7 +44,7 @@ def named(environment: Mapping[str, str]) -> list[str]:
 
 def portable(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are sent to other hosts."""
-    always = {NAMED, *named(environment)}
+    always = {NAMED, *POST_MORTEM, *named(environment)}
     conda_prefix = environment.get("CONDA_PREFIX")  # its activation sets paths, such as GDAL_DATA
 
     def stays(name: str, value: str) -> bool:

@@ -8,6 +8,7 @@ from multiprocessing import process
 from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh._parallel.callables import Pickled, Rest, Restorer
 from zmesh._parallel.memmaps import check_write
 from zmesh._runtime.program import library_settings, warning_filters
@@ -108,6 +109,7 @@ class Worker:
         values = {name: value_of(one) for name, one in kwargs.items()}
         return self.call(number, *[value_of(one) for one in args], **values)
 
+    @own_work
     def finish(self) -> None:
         """Wait for non-daemon threads, run exit handlers and close files, as a pool's process does at its end."""
         if main_module.is_worker():

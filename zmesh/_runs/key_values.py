@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from zmesh._base.own_work import own_work
 from zmesh.remote_function import remote
 
 
+@own_work
 class KeyValues:
     """The table in which ranks publish their addresses. The methods are those of `torch.distributed.Store`."""
 

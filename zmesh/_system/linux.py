@@ -18,6 +18,7 @@ import select
 import signal
 import struct
 import sys
+import time
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -33,6 +34,7 @@ CAN_CLOSE_SENT_SOCKETS = True  # whether a socket stays intact if its sender clo
 OPEN_FILES_MAX = 0  # the highest soft limit on open files that the system accepts; 0: the hard limit
 SOCKET_PATH_BYTES_MAX = 107  # sun_path, less its final zero
 STACK_SIGNAL = signal.SIGRTMIN + 3  # makes a process write its stacks; user code hardly uses it
+WAKE_SIGNAL = signal.SIGRTMIN + 5  # wakes a worker's thread that writes them; see host/stacks.py
 CANCEL_SIGNAL = signal.SIGRTMIN + 4  # not SIGUSR1, which programs handle themselves, for example under Slurm
 C_STDOUT = "stdout"  # the symbol in the C library
 DIRECTORY_HANDLE = os.O_PATH  # the flag that opens a directory only for `os.fchdir`
@@ -56,15 +58,18 @@ _PAGES_AT_ONCE = 65_536
 _NOT_WRITTEN = bytes([*range(0b01000000), *range(0b10100000, 0b11000000)])
 _HIGHEST_BYTE = 7 if sys.byteorder == "little" else 0
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
 # A limit without effect since Linux 2.4.25, see getrlimit(2). Descendants inherit it, whatever they execute and
 # whatever process group they make.
 _RLIMIT_LOCKS = 10
 _POLL_INTERVAL_MS_MAX = 100  # between two checks whether a process has exited, without pidfds
 # {architecture: numbers of sched_setattr and sched_getattr}. Other architectures keep the default time slices.
 _SCHED_CALLS = {"x86_64": (314, 315), "aarch64": (274, 275), "riscv64": (274, 275)}.get(os.uname().machine)
+_TGKILL = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "ppc64le": 250}.get(os.uname().machine)
+_STACK_THREAD = "zmesh-stacks"
 _SCHED_ATTR = "<IIQiIQQQ"  # the layout of _SchedAttr
 _STAT_STATE, _STAT_PARENT, _STAT_START_TICKS = 0, 1, 19  # indexes into the result of `_stat`
+_STAT_CPU_TICKS = slice(11, 15)  # in user and kernel mode, of the process and of the children that it has waited for
 _SIOCINQ, _SIOCOUTQ = 0x541B, 0x5411  # bytes not read yet, and written but not acknowledged yet; see tcp(7)
 _SIOCGIFADDR = 0x8915  # see netdevice(7)
 _TCP_COUNTS_AT = 120  # bytes acknowledged and bytes received, in struct tcp_info of linux/tcp.h
@@ -717,6 +722,23 @@ def started_at(pid: int) -> float:
     return start_ticks(pid) / os.sysconf("SC_CLK_TCK")
 
 
+def cpu_seconds_of(pid: int) -> float:
+    """Return the CPU time of a process and of the children that it has waited for; 0.0 if it has exited."""
+    with contextlib.suppress(OSError):
+        return sum(map(int, _stat(pid)[_STAT_CPU_TICKS])) / os.sysconf("SC_CLK_TCK")
+    return 0.0
+
+
+def thread_cpu_seconds(native_id: int) -> float | None:
+    """Return the CPU time of a thread of this process, or None if it is unknown.
+
+    Unlike `pthread_getcpuclockid`, this is safe after the thread has ended. Source: include/linux/posix-timers.h.
+    """
+    with contextlib.suppress(OSError):
+        return time.clock_gettime(~native_id << 3 | 6)
+    return None
+
+
 def is_stopped(pid: int) -> bool:
     """Return whether a process is suspended."""
     with contextlib.suppress(OSError):
@@ -786,6 +808,27 @@ def writes_stacks(pid: int) -> bool:
         for line in file:
             if line.startswith("SigCgt:"):
                 return bool(int(line.split()[1], 16) >> (STACK_SIGNAL - 1) & 1)
+    return False
+
+
+def reserve_stack_signals() -> None:
+    """Prepare for `claim_stack_signals`. Call this in the main thread, before it starts any other."""
+
+
+def claim_stack_signals() -> None:
+    """Make the calling thread the one that `signal_stack_thread` reaches."""
+    _libc().prctl(_PR_SET_NAME, _STACK_THREAD.encode(), 0, 0, 0)
+
+
+def signal_stack_thread(pid: int, number: int) -> bool:
+    """Send a signal that interrupts no other thread of a process. Return False if it has no such thread."""
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{thread}/comm") as file:
+                if file.read().strip() == _STACK_THREAD:
+                    if _TGKILL is None:
+                        return bool(_libc().tgkill(pid, int(thread), int(number)) == 0)
+                    return bool(_libc().syscall(_TGKILL, pid, int(thread), int(number)) == 0)
     return False
 
 

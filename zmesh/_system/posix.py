@@ -33,8 +33,9 @@ CAN_RESET_MAPPINGS = False  # MADV_DONTNEED is only a hint
 CAN_CLOSE_SENT_SOCKETS = False  # the kernel takes such a socket for garbage, and discards its input
 OPEN_FILES_MAX = 10_240  # OPEN_MAX
 SOCKET_PATH_BYTES_MAX = 103
-# There are no real-time signals. Programs rarely use these two, unlike SIGUSR1 and SIGUSR2.
+# There are no real-time signals. Programs rarely use these, unlike SIGUSR1 and SIGUSR2.
 STACK_SIGNAL = signal.SIGURG
+WAKE_SIGNAL = getattr(signal, "SIGINFO", signal.SIGWINCH)
 CANCEL_SIGNAL = signal.SIGIO
 C_STDOUT = "stdout" if sys.platform == "linux" else "__stdoutp"
 DIRECTORY_HANDLE = os.O_RDONLY
@@ -618,6 +619,16 @@ def started_at(pid: int) -> float:
     return created and created - time.time() + time.monotonic()
 
 
+def cpu_seconds_of(pid: int) -> float:
+    """macOS does not report the time of children."""
+    return float(sum(_ask(pid, "cpu_times", ())[:4]))
+
+
+def thread_cpu_seconds(native_id: int) -> float | None:
+    """It is unknown."""
+    return None
+
+
 def is_stopped(pid: int) -> bool:
     """Asks psutil."""
     return _ask(pid, "status", "") in ("stopped", "tracing-stop")
@@ -661,6 +672,24 @@ def soft_limit_of(pid: int, kind: int) -> int | None:
 def writes_stacks(pid: int) -> bool:
     """Judged by the command line, which forks share with their node. Other processes ignore STACK_SIGNAL."""
     return any("from zmesh._runtime." in word for word in _ask(pid, "cmdline", []))
+
+
+def reserve_stack_signals() -> None:
+    """A signal goes to any thread that has not blocked it, and threads inherit their masks."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, [STACK_SIGNAL, WAKE_SIGNAL])
+
+
+def claim_stack_signals() -> None:
+    """The thread waits for WAKE_SIGNAL, which therefore stays blocked."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [STACK_SIGNAL])
+
+
+def signal_stack_thread(pid: int, number: int) -> bool:
+    """Other processes ignore both signals."""
+    with contextlib.suppress(OSError):
+        os.kill(pid, number)
+        return True
+    return False
 
 
 # The host.

@@ -41,7 +41,7 @@ class Run(NamedTuple):
     attempt: int = 0
     outcome: int = 0  # a RunOutcome
     is_task: int = 0  # 1 if the run is known to be an ordinary task, even if its worker later hosts an actor
-    spare_short: int = 0
+    cpu_permille: int = 1000  # the CPU time of its process and their descendants, in thousandths of `busy_s`
 
 
 def iter_runs(data: bytes) -> Iterator[Run]:
@@ -110,7 +110,7 @@ class ProcessRow(Row):
     process: Identity
 
 
-# Rows that nodes report. Clients also report FailureGroup and MetricSample.
+# Rows that nodes report. Clients also report MetricSample.
 
 
 @dataclass(slots=True)
@@ -201,6 +201,8 @@ class DriverInfo(ProcessRow):
     KIND = "job"
     command: str
     started_at: Time
+    submitted_job: str = ""  # the ID of the submitted job that has started it, if any
+    host: str = ""
 
 
 @dataclass(slots=True)
@@ -257,7 +259,7 @@ class PendingGroup(Row):
     since: Time
     owner: PeerID
     seq: Size
-    work_s: Time  # the estimated run time of all the tasks
+    work_s: Time  # the estimated run time of all the tasks; for RUNNING calls, their CPU time so far
 
 
 @dataclass(slots=True)
@@ -280,18 +282,21 @@ class PendingTask(Row):
 
 @dataclass(slots=True)
 class FailedTask(Row):
-    """A task that failed without running."""
+    """Tasks whose failure no worker has recorded. Their owner sends this row in Keep, and a node then reports it."""
 
     KIND = "failed"
     TIMESTAMPS = ("submitted_at", "ended_at")
     task: TaskKey
+    job: PeerID
     attempt: Count
     function: str
     error_type: str
     error: str
     call_site: str
     submitted_at: Time
-    ended_at: Time
+    ended_at: Time = 0.0
+    cause: TaskKey | tuple[()] = ()  # the task whose failed result was an argument
+    count: Size = 1
 
 
 @dataclass(slots=True)
@@ -390,8 +395,6 @@ CLIENT_ROWS: tuple[type[Row], ...] = (
     CallSite,
     DebugSession,
     Dependents,
-    FailedTask,
-    FailureGroup,
     MetricSample,
     PendingGroup,
     PendingTask,
@@ -402,6 +405,8 @@ CLIENT_ROWS: tuple[type[Row], ...] = (
 _NODE_ROWS: tuple[type[Row], ...] = (
     DriverInfo,
     DurationHistogram,
+    FailedTask,
+    FailureGroup,
     FunctionStats,
     HostInfo,
     LogChunk,

@@ -1,7 +1,7 @@
 """The 64-byte record of one run of a task, used both in a worker's shared-memory run log and in `QueryReply` messages.
 
     owner (16 bytes), seq, start time, end time, seconds in user code, count, position of its error, function, attempt,
-    outcome, whether it is an ordinary task, 2 spare bytes
+    outcome, whether it is an ordinary task, its share of CPU time
 
 Times are in seconds on the host's monotonic clock. `count` is greater than 1 if several short runs of one function were
 merged into one record. `seq` is then the sequence number of the first run. `function` is the index of the function's
@@ -35,6 +35,11 @@ FINISHED, FAILED, CANCELLED, DIED, RUNS = map(int, RunOutcome)
 
 # The limit on the length of a function's name; it leaves a few bytes unused in the run log's name field.
 NAME_BYTES_MAX = 112
+
+
+def cpu_permille(cpu_s: float, busy_s: float) -> int:
+    """Return a run's share of CPU time, as its record stores it."""
+    return max(0, min(round(1000 * cpu_s / max(busy_s, 1e-6)), 0xFFFF))
 
 
 def error_parts(text: str) -> tuple[str, str, str, str]:

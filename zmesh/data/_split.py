@@ -11,6 +11,7 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base.log import warn
+from zmesh._base.own_work import own_work
 from zmesh.data._counts import parse_count
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine.execution import locality
@@ -106,6 +107,7 @@ class Epoch:
             self._source.close()  # type: ignore[attr-defined]  # it is a generator
 
 
+@own_work
 class SplitCoordinator:
     """The actor that serves all readers. They may be in different epochs, but queued bytes are limited.
 

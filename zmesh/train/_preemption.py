@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 from zmesh.train._execution.worker import _ActorSession
@@ -38,6 +39,7 @@ class PreemptionInfo:
         return sorted(rank for ranks in self.preempted_node_to_ranks.values() for rank in ranks)
 
 
+@own_work
 class DrainDelay:
     """Delays the shutdown of a draining node until its deadline. That takes an async actor, which a rank is not."""
 

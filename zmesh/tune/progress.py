@@ -1,14 +1,18 @@
 """Progress reporting for an experiment: the status line, `CLIReporter` tables and dashboard metrics."""
 
+import contextlib
 import sys
 import time
 from collections import Counter
 from math import inf
 from typing import Any
 
+from zmesh._api import observer
+from zmesh._api.connection import is_initialized
 from zmesh._base.status_line import StatusLine
 from zmesh._runs.metrics import flat, lookup, score
 from zmesh._runs.types import Mode, ProgressReporter
+from zmesh.exceptions import MeshError
 from zmesh.tune._execution.session import metrics_of
 from zmesh.tune._study import Study
 from zmesh.tune.experiment import AUTO_RESULT_KEYS, ERROR, RUNNING, Trial
@@ -18,7 +22,7 @@ from zmesh.util.metrics import Gauge
 LIVE_S = 1.0  # refresh interval of the status line in terminals and notebooks
 LOG_INTERVAL_S = 30.0  # interval between status lines elsewhere, such as in log files
 COMPARED_TRIALS = 8  # the number of trials compared to find the parameters that vary
-DASHBOARD_INTERVAL_S = 1.0  # interval between dashboard updates; shorter experiments are not shown
+DASHBOARD_INTERVAL_S = 1.0  # interval between dashboard updates
 MAX_DASHBOARD_EXPERIMENTS = 100  # experiments shown per process, which is limited to 1,000 metric series
 
 _trials = Gauge("zmesh_search_trials", "The number of trials in an experiment, by state.", tag_keys=("search", "state"))
@@ -82,22 +86,26 @@ class Progress:
 
     def _update_dashboard(self, study: Study, *, last: bool) -> None:
         now = time.monotonic()
-        if now - self._published_at < DASHBOARD_INTERVAL_S and not (last and self._name in _published):
+        if now - self._published_at < DASHBOARD_INTERVAL_S and not last:
             return
-        self._published_at = now
-        if self._name not in _published and len(_published) >= MAX_DASHBOARD_EXPERIMENTS:
-            return
-        _published[self._name] = None
         failed = sum(trial.status == ERROR for trial in study.trials)
         counts = {"ended": study.ended_count - failed, "failed": failed, "running": len(study.running)}
         if self._total is not None:
             counts["planned"] = self._total
+        _, best = study.best() or (None, None)
+        objective = {"metric": str(study.metric), "mode": str(study.rules.mode)}
+        if last and is_initialized():
+            final = {"name": self._name, "ended_s": time.time(), "best": None if best is None else float(best)}
+            with contextlib.suppress(MeshError):  # the search has ended because its node is gone
+                observer.keep("search", final | counts | objective)
+        is_new = self._name not in _published
+        if is_new and (last or len(_published) >= MAX_DASHBOARD_EXPERIMENTS):
+            return
+        self._published_at, _published[self._name] = now, None
         for state, count in counts.items():
             _trials.set(count, {"search": self._name, "state": state})
-        best = study.best()
         if best is not None:
-            _, best_value = best
-            _best.set(best_value, {"search": self._name, "metric": str(study.metric), "mode": str(study.rules.mode)})
+            _best.set(best, {"search": self._name, **objective})
 
     def _status_text(self, study: Study, seconds: float) -> str:
         total = "" if self._total is None else f" of {self._total}"

@@ -14,6 +14,7 @@ from collections import defaultdict, deque
 from typing import Any, ClassVar
 
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh.exceptions import ActorError
 from zmesh.remote_function import remote
 
@@ -63,6 +64,7 @@ def _open(name: Any, partd: Any, store: Any) -> Any:
     return Shuffle(name, partd, store) if type(partd).__module__.startswith("partd.") else partd
 
 
+@own_work
 class ShuffleStore:
     """An actor that keeps the shuffled rows of one graph in a temporary file."""
 

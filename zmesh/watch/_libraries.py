@@ -1,13 +1,16 @@
 """Summarizes the metrics of zmesh.tune, zmesh.serve and zmesh.data as rows for the dashboard."""
 
+import json
 from collections.abc import Sequence
+from math import inf
+from typing import Any
 
-from zmesh._wire.rows import MetricSample, Row, of_type
+from zmesh._wire.rows import ActorReport, MetricSample, Row, of_type
 from zmesh.watch.schema import OperatorRow, SearchRow, ServedRow
 
 
 def search_rows(rows: Sequence[Row]) -> list[SearchRow]:
-    """Return the `zmesh.tune` searches, based on the metrics that their drivers report."""
+    """Return the `zmesh.tune` searches, from the metrics of their drivers and their final reports."""
     searches: dict[str, SearchRow] = {}
     for row in of_type(MetricSample, rows):
         if row.name in ("zmesh_search_trials", "zmesh_search_best"):
@@ -23,6 +26,7 @@ def search_rows(rows: Sequence[Row]) -> list[SearchRow]:
                     "metric": "",
                     "mode": "",
                     "best": None,
+                    "ended_s": None,
                 },
             )
             if "state" in tags:
@@ -30,29 +34,35 @@ def search_rows(rows: Sequence[Row]) -> list[SearchRow]:
                 search[tags["state"]] = int(value)  # type: ignore[literal-required]
             else:
                 search["metric"], search["mode"], search["best"] = tags["metric"], tags["mode"], value
-    return sorted(searches.values(), key=lambda search: (not search["running"], search["name"]))
+    for final in sorted(_reports(rows, "search"), key=lambda final: final["ended_s"]):
+        current = searches.get(final["name"])
+        if current is None or not current["running"]:  # or it has been resumed
+            searches[final["name"]] = {"planned": None} | final
+    return sorted(searches.values(), key=lambda search: (-(search["ended_s"] or inf), search["name"]))
+
+
+def _reports(rows: Sequence[Row], topic: str) -> list[Any]:
+    return [json.loads(row.json) for row in of_type(ActorReport, rows) if row.topic == topic]
 
 
 def served_rows(rows: Sequence[Row]) -> list[ServedRow]:
-    """Return the `zmesh.serve` deployments that have replicas, based on replica and controller metrics."""
-    deployments: dict[tuple[str, str], ServedRow] = {}
+    """Return the `zmesh.serve` deployments, from the reports of their controllers and the metrics of their replicas."""
+    deployments: dict[tuple[str, str], ServedRow] = {
+        (health["application"], health["deployment"]): {
+            "replicas": 0,
+            "hosts": 0,
+            "answered": 0,
+            "failed": 0,
+            "times": [],
+        }
+        | health
+        for health in _reports(rows, "deployment")
+    }
     for row in of_type(MetricSample, rows):
-        if not row.name.startswith("zmesh_serve_"):
-            continue
         name, part, tags, value = row.name, row.part, row.tags, row.value
-        key = tags["application"], tags["deployment"]
-        served = deployments.setdefault(
-            key,
-            {
-                "application": tags["application"],
-                "deployment": tags["deployment"],
-                "replicas": 0,
-                "hosts": 0,
-                "answered": 0,
-                "failed": 0,
-                "times": [],
-            },
-        )
+        served = deployments.get((tags.get("application", ""), tags.get("deployment", "")))
+        if served is None or not name.startswith("zmesh_serve_"):
+            continue
         if name == "zmesh_serve_replicas":
             served["replicas"] += int(value)
             served["hosts"] += value > 0
@@ -63,9 +73,7 @@ def served_rows(rows: Sequence[Row]) -> list[ServedRow]:
             served["times"].append((float(part), int(value)))
     for served in deployments.values():
         served["times"].sort()
-    return sorted(
-        (served for served in deployments.values() if served["replicas"]), key=lambda served: -served["answered"]
-    )
+    return sorted(deployments.values(), key=lambda served: -served["answered"])
 
 
 def operator_rows(rows: Sequence[Row]) -> list[OperatorRow]:

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Mapping
 from itertools import compress
-from math import inf
 from typing import Any
 
 from zmesh._api.observer import Observer
@@ -21,7 +20,6 @@ def read_lines(
     nodes: list[str],
     filters: dict[str, Any],
     since: float,
-    until: float,
     pattern: re.Pattern[str],
     tail: int,
 ) -> tuple[list[LogLine], list[str]]:
@@ -36,7 +34,7 @@ def read_lines(
     silent: list[str] = []
     for node in nodes:
         lines: list[LogLine] = []
-        before = 0.0 if until == inf else until
+        before = 0.0
         for _ in range(PAGES_MAX):
             page_filters = filters | ({"before": before} if before else {})
             result = observer.query([node], [LogChunk.KIND], filters=page_filters, since=since, limit=LINES_MAX)

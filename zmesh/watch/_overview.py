@@ -6,6 +6,7 @@ from math import inf
 from typing import Any
 
 from zmesh._base.urls import redact
+from zmesh._wire.messages.waiting import WaitKind
 from zmesh._wire.rows import (
     DebugSession,
     FailureGroup,
@@ -20,7 +21,7 @@ from zmesh._wire.rows import (
     of_type,
     run_at,
 )
-from zmesh._wire.runs import DIED, FAILED, RUN, RUNS, name_objects
+from zmesh._wire.runs import DIED, FAILED, RUN, RUNS, cpu_permille, name_objects
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import FailureRow, FunctionRow, Now, Part, Wait
 
@@ -86,12 +87,8 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
     waits: list[Wait] = []
     for row in rows:
         if isinstance(row, DebugSession):
-            why = f"{row.function} is in breakpoint() at {row.location}: `zmesh debug` opens its debugger"
-            waits.append(
-                Wait(
-                    count=1, function=row.function, what="a debugger", why=why, holder="", since_s=row.since, task_id=""
-                )
-            )
+            why = f"{row.function} is paused at {row.location}: `zmesh debug` opens its debugger"
+            waits.append(_other_wait(1, row.function, "a debugger", why, row.since))
         elif isinstance(row, PendingGroup) and row.state != "RUNNING":
             count = row.count
             # A task that was sent to a worker starts soon, so it does not count as waiting. An actor call counts as
@@ -109,8 +106,12 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
     function_of = _function_lookup(rows if transfers else ())
     for who, count, text in transfers:
         why = f"wait for the network: {name_objects(text, function_of)}"
-        waits.append(Wait(count=count, function=who, what=NETWORK, why=why, holder="", since_s=None, task_id=""))
+        waits.append(_other_wait(count, who, NETWORK, why, None))
     return sorted(waits, key=lambda wait: -wait["count"])
+
+
+def _other_wait(count: int, who: str, what: str, why: str, since_s: float | None) -> Wait:
+    return Wait(count=count, function=who, what=what, why=why, holder="", since_s=since_s, task_id="", is_plain=False)
 
 
 def _network_waits(rows: Sequence[Row]) -> list[dict[str, Any]]:
@@ -149,11 +150,12 @@ def _describe_wait(group: PendingGroup, count: int, longest: Mapping[str, tuple[
         "holder": holder,
         "since_s": group.since or None,
         "task_id": task_id(group.owner, group.seq),
+        "is_plain": not scarce and group.wait_kind == WaitKind.RUNS,
     }
 
 
 def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
-    """Return the call statistics of each function, sorted by total run time, longest first."""
+    """Return the call statistics of each function: those with unfinished tasks first, then by total run time."""
     by_name: dict[str, FunctionRow] = {}
 
     def row_for(name: str) -> FunctionRow:
@@ -195,7 +197,12 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
         if row["mean_s"] and (remaining or row["running"]):
             parallelism = max(1, row["running"]) if remaining else max(1.0, cpus)
             row["rest_s"] = (remaining + row["running"] / 2) * row["mean_s"] / parallelism
-    return sorted(by_name.values(), key=lambda row: -row["total_s"])
+    return sorted(by_name.values(), key=lambda row: (not is_active(row), -row["total_s"]))
+
+
+def is_active(row: FunctionRow) -> bool:
+    """Return whether a function has unfinished tasks."""
+    return bool(row["running"] or row["queued"] or row["waiting"])
 
 
 def running_calls(rows: Iterable[Row], now: float) -> list[WorkerRuns]:
@@ -205,11 +212,26 @@ def running_calls(rows: Iterable[Row], now: float) -> list[WorkerRuns]:
         if group.state == "RUNNING":
             node, pid = group.needs.split()
             process = ProcessIdentity(bytes.fromhex(node), int(pid), peer=b"", job=b"")
-            run = Run(group.owner, group.seq, group.since, now, max(0.0, now - group.since), group.count, outcome=RUNS)
+            busy_s = max(0.0, now - group.since)
+            cpu = cpu_permille(group.work_s, busy_s)
+            run = Run(group.owner, group.seq, group.since, now, busy_s, group.count, outcome=RUNS, cpu_permille=cpu)
             calls.append(
                 WorkerRuns(process, actor=b"", clock=0.0, functions={0: group.function}, data=RUN.pack(*run), errors={})
             )
     return calls
+
+
+def _cpu_seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
+    """Return each function's CPU time within an interval. A run is taken to have used it evenly."""
+    by_function: dict[str, float] = {}
+    for row in of_type(WorkerRuns, rows):
+        for run in iter_runs(row.data):
+            start, end = max(since, run.started_at + row.clock), min(now, run.ended_at + row.clock)
+            if end > start and run.cpu_permille:
+                name = row.functions.get(run.function, "")
+                fraction = min(1.0, (end - start) / max(run.ended_at - run.started_at, 1e-9))
+                by_function[name] = by_function.get(name, 0.0) + run.busy_s * fraction * run.cpu_permille / 1000
+    return by_function
 
 
 def _seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
@@ -241,16 +263,20 @@ def _seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
 def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> dict[str, Any]:
     """Return a breakdown of the last minute's CPU time.
 
-    The parts are the time used by each function, the time that workers waited for data, the idle time while tasks were
-    waiting, and the remaining idle time. The parts add up to at least the available core-seconds.
+    The parts are the CPU time of each function, the time in which running tasks waited, the time that workers waited
+    for data, the idle time while tasks were queued, and the remaining idle time. The parts add up to at least the
+    available core-seconds.
     """
-    seconds = _seconds(rows, now - SPENT_S, now)
-    used = sum(seconds.values())
+    seconds = _cpu_seconds(rows, now - SPENT_S, now)
     parts: list[Part] = [
         {"kind": "function", "name": name, "seconds": amount}
         for name, amount in sorted(seconds.items(), key=lambda pair: -pair[1])
     ]
-    idle = max(0.0, cpus * SPENT_S - used)
+    idle = max(0.0, cpus * SPENT_S - sum(seconds.values()))
+    waited = {name: total - seconds.get(name, 0.0) for name, total in _seconds(rows, now - SPENT_S, now).items()}
+    if (waiting_s := min(idle, sum(waited.values()))) > STARVED_MIN_S:
+        parts.append({"kind": "waiting", "seconds": waiting_s, "why": max(waited, key=waited.__getitem__)})
+        idle -= waiting_s
     network = _network_waits(rows)
     if (copying := min(idle, sum(host["seconds"] for host in network))) > STARVED_MIN_S:
         why = max(network, key=lambda host: host["seconds"])["why"]
@@ -292,7 +318,14 @@ def lanes(rows: Iterable[Row], names: Mapping[str, str], since: float, now: floa
 
 
 def overview(
-    rows: Sequence[Row], silent: list[str], members: list[dict[str, Any]], *, version: str, now: float, since: float
+    rows: Sequence[Row],
+    silent: list[str],
+    members: list[dict[str, Any]],
+    *,
+    version: str,
+    now: float,
+    since: float,
+    missing: Sequence[str] = (),
 ) -> Now:
     """Build the overview that `zmesh top` and the dashboard show.
 
@@ -303,13 +336,17 @@ def overview(
         version: The zmesh version.
         now: The current Unix time.
         since: The worker timelines include only runs that finished after this time.
+        missing: The hosts whose records are gone.
     """
     names = {member["node"]: member["name"] for member in members}
-    living = [member for member in members if member["state"] in ("alive", "suspect", "leaving")]
+    # A member without resources only connects a remote program.
+    present = [member for member in members if member["total"] and member["state"] != "left"]
+    living = [member for member in present if member["state"] in ("alive", "suspect", "leaving")]
     cpus = sum(member["total"].get("CPU", 0.0) for member in living)
     free = sum(member["available"].get("CPU", member["total"].get("CPU", 0.0)) for member in living)
-    guests = {member["node"] for member in members if not member["total"]}  # they only connect remote programs
-    hosts = [row.stats for row in of_type(HostInfo, rows) if row.node.hex() not in guests]
+    machines = {member["node"]: member["host"] for member in living}  # several nodes may have the same memory
+    reports = {machines[row.node.hex()]: row.stats for row in of_type(HostInfo, rows) if row.node.hex() in machines}
+    hosts = reports.values()
     functions = function_rows(rows, cpus)
     waits = wait_rows(rows, now)
     rows = [*rows, *running_calls(rows, now)]
@@ -331,7 +368,7 @@ def overview(
         "cursor": f"{now:.6f}",
         "time_s": now,
         "version": version,
-        "nodes": {"alive": len(living), "total": len(members)},
+        "nodes": {"alive": len(living), "total": len(present)},
         "cpus": {"busy": max(0.0, cpus - free), "total": cpus},
         "memory": memory,
         "tasks": {
@@ -349,5 +386,6 @@ def overview(
         "waits": waits[:WAITS_MAX],
         "failures": failure_rows(rows, names)[:FAILURES_MAX],
         "functions": functions[:FUNCTIONS_MAX],
+        "missing": list(missing),
         "silent": silent,
     }

@@ -21,6 +21,8 @@ from zmesh._wire.rows import (
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import ActorRow, HostRow, JobRow, PoolRow, WorkerRow
 
+_LAST_WORDS = {"left": "it was stopped", "dead": "it stopped responding"}
+
 
 def worker_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[WorkerRow]:
     """Return the workers, starting with the one whose task has run longest. Idle workers come last."""
@@ -85,11 +87,14 @@ def job_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[JobRow]:
             job = json.loads(report.json)
             if job["id"] not in jobs or jobs[job["id"]]["rank"] < job["rank"]:
                 jobs[job["id"]] = job
+    drivers = of_type(DriverInfo, rows)
+    programs = {driver.submitted_job: driver.process.peer.hex() for driver in drivers}
     for job in jobs.values():
         del job["rank"]
+        job["program"] = programs.get(job["id"], "")
         times = {key: job[key] or None for key in ("started_s", "ended_s")}
         listed.append({**job, **times, "node_name": names.get(job["node"], "")})  # type: ignore[typeddict-item]
-    for driver in of_type(DriverInfo, rows):
+    for driver in [driver for driver in drivers if driver.submitted_job not in jobs]:
         command = redact(driver.command)
         words = command.split()
         script = next((word for word in words[1:] if not word.startswith("-")), "")
@@ -100,7 +105,7 @@ def job_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[JobRow]:
                 "command": command,
                 "state": "RUNNING",
                 "node": driver.process.node.hex(),
-                "node_name": names.get(driver.process.node.hex(), ""),
+                "node_name": names.get(driver.process.node.hex(), driver.host),
                 "attempt": 0,
                 "submitted_s": driver.started_at,
                 "started_s": driver.started_at,
@@ -108,6 +113,7 @@ def job_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[JobRow]:
                 "exit_code": None,
                 "why": "",
                 "tail": "",
+                "program": driver.process.peer.hex(),
             }
         )
     return sorted(listed, key=lambda row: -(row["submitted_s"] or 0.0))
@@ -151,7 +157,7 @@ def host_rows(rows: Sequence[Row], members: Sequence[dict[str, Any]], now: float
                 "since_s": stats.get("since"),
                 "idle_s": None if stats.get("idle") is None else max(0.0, now - stats["idle"]),
                 "problem": member.get("problem", ""),
-                "last_words": "" if stats else f"it is {member['state']}, or did not respond",
+                "last_words": "" if stats else _LAST_WORDS.get(member["state"], "it did not respond"),
                 "cpus": total,
                 "cpus_busy": max(0.0, total - free) if stats else 0.0,
                 "memory": stats.get("memory", 0),

@@ -16,7 +16,7 @@ from zmesh._wire.rows import (
     of_type,
 )
 from zmesh._wire.runs import CANCELLED, DIED, FAILED, FINISHED, RUNS, error_parts
-from zmesh.watch.schema import State, TaskRow
+from zmesh.watch.schema import NextRow, State, TaskRow
 
 STATES = ("WAITING", "QUEUED", "RUNNING", "FINISHED", "FAILED", "CANCELLED")
 _STATE_OF: dict[int, State] = {
@@ -146,7 +146,7 @@ def _pending_row(row: PendingTask, names: Mapping[str, str], workers: Mapping[by
 
 
 def _failed_row(row: FailedTask) -> TaskRow:
-    """Return the row of a task that failed without running."""
+    """Return the row of a task whose failure no worker has recorded."""
     owner, seq = row.task
     return {
         "task_id": task_id(owner, seq),
@@ -157,7 +157,7 @@ def _failed_row(row: FailedTask) -> TaskRow:
         "node": "",
         "node_name": "",
         "pid": 0,
-        "job": owner.hex(),
+        "job": row.job.hex(),
         "actor_id": "",
         "parent_id": "",
         "submitted_s": row.submitted_at,
@@ -168,8 +168,18 @@ def _failed_row(row: FailedTask) -> TaskRow:
         "error": redact(row.error),
         "arguments": "",
         "made_at": row.call_site,
-        "count": 1,
+        "count": row.count,
     }
+
+
+def dependents_of(task: str, rows: Sequence[Row]) -> list[NextRow]:
+    """Return the tasks that have failed because of a task, as one row for each function."""
+    groups: dict[str, NextRow] = {}
+    for row in of_type(FailedTask, rows):
+        if row.cause and task_id(*row.cause) == task:
+            group = groups.setdefault(row.function, NextRow(function=row.function, count=0, task_id=task_id(*row.task)))
+            group["count"] += row.count
+    return list(groups.values())
 
 
 def task_id(owner: bytes, seq: int) -> str:

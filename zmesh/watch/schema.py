@@ -149,6 +149,7 @@ class JobRow(TypedDict):
     exit_code: int | None
     why: str
     tail: str  # the end of a submitted job's output; "" for a connected driver
+    program: str  # the `job` of its tasks and actors; "" if no program of a submitted job is connected
 
 
 class PoolRow(TypedDict):
@@ -163,7 +164,7 @@ class PoolRow(TypedDict):
 
 
 class SearchRow(TypedDict):
-    """One `zmesh.tune` search of a connected driver."""
+    """One `zmesh.tune` search that is running or has recently ended."""
 
     name: str
     ended: int  # trials that finished successfully
@@ -173,6 +174,7 @@ class SearchRow(TypedDict):
     metric: str  # "" if the search has no objective
     mode: str  # "min" or "max": whether the search minimizes or maximizes the metric
     best: float | None
+    ended_s: float | None  # None while it runs
 
 
 class ServedRow(TypedDict):
@@ -180,6 +182,8 @@ class ServedRow(TypedDict):
 
     application: str
     deployment: str
+    status: str  # HEALTHY, UPDATING or UNHEALTHY, as in `serve.status`
+    message: str  # what is wrong
     replicas: int
     hosts: int  # the number of hosts with replicas
     answered: int  # requests handled since the deployment started
@@ -197,12 +201,16 @@ class OperatorRow(TypedDict):
 
 
 class Part(TypedDict):
-    """One share of the last minute's CPU time. "starved" means idle while tasks were waiting."""
+    """One share of the last minute's CPU time.
 
-    kind: Literal["function", "copy", "starved", "idle"]
+    "waiting" means that running tasks did not use their cores, and "starved" means idle while tasks were queued.
+    """
+
+    kind: Literal["function", "waiting", "copy", "starved", "idle"]
     seconds: float
     name: NotRequired[str]  # the function's name, if `kind` is "function"
-    why: NotRequired[str]  # why the tasks were waiting, if `kind` is "starved"; the latest transfers, if it is "copy"
+    # The function that has waited longest, the latest transfers, or why the tasks were queued, depending on `kind`.
+    why: NotRequired[str]
 
 
 class Wait(TypedDict):
@@ -215,6 +223,7 @@ class Wait(TypedDict):
     holder: str  # the function that holds the resource; "" if unknown
     since_s: float | None
     task_id: str  # the ID of one of the waiting tasks
+    is_plain: bool  # whether they only wait for their turn on a CPU
 
 
 class FunctionRow(TypedDict):
@@ -240,7 +249,7 @@ class Now(TypedDict):
     cursor: str
     time_s: float
     version: str
-    nodes: dict[str, int]  # the numbers of live members and of all members, e.g. {"alive": 3, "total": 3}
+    nodes: dict[str, int]  # the numbers of live hosts and of all that have not left, e.g. {"alive": 3, "total": 3}
     cpus: dict[str, float]  # the numbers of reserved CPUs and of all CPUs, e.g. {"busy": 5.5, "total": 8.0}
     memory: dict[str, int]  # the memory of all hosts in bytes, under the keys "used" and "total"
     # "per_s" is the number of tasks finished per second. "done", "failed", "running", "queued" and "waiting" are task
@@ -256,7 +265,8 @@ class Now(TypedDict):
     lanes: dict[str, Any]
     waits: list[Wait]
     failures: list[FailureRow]  # up to 20, newest first
-    functions: list[FunctionRow]  # up to 50, by total run time, longest first
+    functions: list[FunctionRow]  # up to 50: those with unfinished tasks, then by total run time, longest first
+    missing: list[str]  # the names of the hosts that are gone, together with their records
     silent: list[str]  # messages about members or drivers that did not respond
 
 
@@ -298,6 +308,9 @@ class Source(Protocol):
 
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
         """List failures, newest first. Returns {"rows": [FailureRow], "more": int}."""
+
+    def actors(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
+        """List actors, starting with those that are not alive. Returns {"rows": [ActorRow], "more": int}."""
 
     def hosts(self) -> dict[str, Any]:
         """Return {"rows": [HostRow], "more": int}."""

@@ -7,7 +7,6 @@ import contextlib
 import platform
 import re
 import threading
-from math import inf
 from time import monotonic, time
 from typing import Any, Self
 
@@ -24,6 +23,7 @@ from zmesh._wire.rows import (
     Dependents,
     DriverInfo,
     DurationHistogram,
+    FailedTask,
     FailureGroup,
     FunctionStats,
     HostInfo,
@@ -52,7 +52,7 @@ from zmesh.watch._logs import read_lines
 from zmesh.watch._processes import actor_rows, debug_row, host_rows, job_rows, pool_row, worker_rows
 from zmesh.watch._profiles import speedscope
 from zmesh.watch._recent import RecentRuns
-from zmesh.watch._tasks import STATES, task_id, task_rows
+from zmesh.watch._tasks import STATES, dependents_of, task_id, task_rows
 from zmesh.watch._trace import chrome_trace
 from zmesh.watch.metrics import families
 from zmesh.watch.schema import Family, NextRow, Now, TaskRow
@@ -62,9 +62,7 @@ SUBMISSIONS_MAX = 1000  # a query asks owners for the submission times of at mos
 # Each overview query also fetches this much of the period that the previous query covered, because a run may have been
 # recorded while that query was in progress.
 OVERLAP_S = 0.5
-# Output that arrives up to this long after a task has ended is attributed to that task, because a busy node may read
-# output late. Some lines of the next task may be included as a result, which is better than losing lines.
-LATE_S = 0.2
+DEPENDENTS_MAX = 1100  # a query for a task also finds those that have failed because of it
 ROWS_MAX = 100_000  # the maximum number of rows fetched for a filter that nodes cannot apply themselves
 TRACE_MAX = 200_000  # the maximum number of task runs in a timeline; also the row limit of most other queries
 # An actor's ID consists of the ID of the task that created it, followed by these bytes.
@@ -99,6 +97,7 @@ class Watch:
         self._members: list[dict[str, Any]] = []
         self._accepted_names: dict[str, tuple[str, ...]] = {}  # by node ID
         self._members_s = -MEMBERS_TTL_S
+        self._hosts_seen: dict[str, str] = {}  # their names, by node ID
 
     def close(self) -> None:
         """Disconnect from the mesh."""
@@ -138,6 +137,9 @@ class Watch:
                 self._accepted_names = {one["node"]: names_of(*_identity(one)) for one in members}
                 self._members = _with_unique_names(members)
                 self._members_s = monotonic()
+                for one in self._members:
+                    if one["total"]:
+                        self._hosts_seen.setdefault(one["node"], one["name"])
             return self._members
 
     def names(self) -> dict[str, str]:
@@ -164,9 +166,10 @@ class Watch:
 
         def programs() -> list[str]:
             result = self._observer.query(
-                self._live_nodes(), _kinds(DriverInfo, WorkerRuns, WorkerInfo), limit=SHORT_MAX
+                self._live_nodes(), _kinds(DriverInfo, WorkerRuns, WorkerInfo, FailedTask), limit=SHORT_MAX
             )
             peers = [run.owner for row in of_type(WorkerRuns, result.rows) for run in iter_runs(row.data)]
+            peers += [row.task[0] for row in of_type(FailedTask, result.rows)]
             for row in of_type(ProcessRow, result.rows):
                 # A task's short ID names the process that submitted it, which may be a worker as well as a driver.
                 peers += [row.process.peer, row.process.job]
@@ -207,7 +210,13 @@ class Watch:
             version=__version__,
             now=now,
             since=max(cursor_s, now - _overview.LANES_S),
+            missing=self._missing(),
         )
+
+    def _missing(self) -> list[str]:
+        """Return the names of the hosts whose nodes have ended, as far as this object or the mesh remembers them."""
+        living = set(self._live_nodes())
+        return [*dict.fromkeys(name for node, name in self._hosts_seen.copy().items() if node not in living)]
 
     def tasks(
         self, *, state: str = "", function: str = "", job: str = "", node: str = "", limit: int = 100, cursor: str = ""
@@ -223,7 +232,7 @@ class Watch:
             cursor: The cursor of an earlier result. Omits tasks that had finished by then.
 
         Returns:
-            A dict with the keys "rows" (a list of TaskRow), "more", "cursor" and "silent".
+            A dict with the keys "rows" (a list of TaskRow), "more", "cursor", "silent" and "missing".
         """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         state = check_state(state)
@@ -241,12 +250,18 @@ class Watch:
             if state in ("", row["state"]) and matches_function(row["function"], function) and job in ("", row["job"])
         ]
         more += max(0, len(rows) - limit)
-        return {"rows": rows[:limit], "more": more, "cursor": f"{now:.6f}", "silent": silent}
+        return {
+            "rows": rows[:limit],
+            "more": more,
+            "cursor": f"{now:.6f}",
+            "silent": silent,
+            "missing": self._missing(),
+        }
 
     def _rows(
         self, nodes: list[str], filters: dict[str, Any], since: float, limit: int
     ) -> tuple[list[TaskRow], int, list[str]]:
-        what = _kinds(WorkerRuns, PendingTask, WorkerInfo)
+        what = _kinds(WorkerRuns, PendingTask, FailedTask, WorkerInfo)
         result = self._observer.query(nodes, what, filters=filters, since=since, limit=limit)
         rows = task_rows(result.rows, self.names())
         unknown = [row["task_id"] for row in rows[:SUBMISSIONS_MAX] if row["submitted_s"] is None or not row["made_at"]]
@@ -271,7 +286,8 @@ class Watch:
             GetTimeoutError: The task was not found, and a process that may know about the task did not respond.
         """
         wanted = _parse_id(self._expand_id(task_id)[:48], "a task", 24)
-        rows, _, silent = self._rows(self._live_nodes(), {"task": wanted}, 0.0, 100)
+        rows, _, silent = self._rows(self._live_nodes(), {"task": wanted}, 0.0, DEPENDENTS_MAX)
+        rows = [row for row in rows if row["task_id"] == wanted.hex()]
         if not rows:
             if silent:
                 raise GetTimeoutError(f"task {task_id} was not found, but {silent[0]}")
@@ -279,8 +295,13 @@ class Watch:
         rows.sort(key=lambda row: (row["attempt"], row["ended_s"] is None))
         has_ended = rows[-1]["state"] in ("FINISHED", "FAILED", "CANCELLED")
         why, dependents = ([], []) if has_ended else self._reasons(wanted + bytes(4))
+        if rows[-1]["state"] == "FAILED":
+            failed = self._observer.query(
+                self._live_nodes(), _kinds(FailedTask), filters={"task": wanted}, limit=DEPENDENTS_MAX
+            )
+            dependents = dependents_of(wanted.hex(), failed.rows)
         for text in [text for text in why if _overview.BEHIND in text]:
-            why += self._holders(text.partition(" is queued behind ")[0])
+            why += self._holders(text.partition(" is queued behind ")[0].rpartition(": ")[2])
         return {**rows[-1], "attempts": rows, "why": why, "next": dependents, "silent": silent}
 
     def why(self, what: str) -> dict[str, Any]:
@@ -290,8 +311,8 @@ class Watch:
             what: The ID to look up. A task or an actor can also be given by its short ID.
 
         Returns:
-            A dict with the keys "id", "kind", "state" and "why", or {} if the ID is unknown. "why" lists one sentence
-            for each step in the chain of causes.
+            A dict with the keys "id", "kind", "state" and "why", or {} if the ID is unknown. "why" is a list of
+            sentences.
         """
         what = self._expand_id(what).lower()
         if len(what) not in (32, 48, 56) or what.strip("0123456789abcdef"):
@@ -344,7 +365,7 @@ class Watch:
         ]
         if not reason:
             return [silent], dependents
-        return [*self._with_names(result.silent), *self._with_pids(reason).split(": ")], dependents
+        return [*self._with_names(result.silent), self._with_pids(reason)], dependents
 
     def _with_pids(self, text: str) -> str:
         """Replace worker IDs with PIDs and node names, as `zmesh workers` shows them."""
@@ -420,12 +441,17 @@ class Watch:
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
         """List failures, newest first.
 
-        Returns a dict with the keys "rows" (a list of FailureRow), "more" and "silent".
+        Returns a dict with the keys "rows" (a list of FailureRow), "more", "silent" and "missing".
         """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         result = self._observer.query(self._live_nodes(), _kinds(FailureGroup), limit=limit)
         rows = _overview.failure_rows(result.rows, self.names())
-        return {"rows": rows, "more": result.more, "silent": self._with_names(result.silent)}
+        return {
+            "rows": rows,
+            "more": result.more,
+            "silent": self._with_names(result.silent),
+            "missing": self._missing(),
+        }
 
     def logs(
         self,
@@ -444,7 +470,7 @@ class Watch:
 
         Args:
             job: Only output of the job with this ID.
-            task: Only what the worker printed while it ran the task with this ID.
+            task: Only output of the task or actor call with this ID.
             actor: Only output of the actor with this ID.
             function: Only output of this function.
             node: Only output from the member with this name or ID.
@@ -464,37 +490,28 @@ class Watch:
         filters: dict[str, Any] = {"function": function} if function else {}
         if job:
             filters["job"] = _parse_id(self._expand_id(job), "a job", 16)
-        since, until = max(_parse_cursor(cursor), since_s or 0.0), inf
-        nodes = self._select_nodes(node)
-        if task or actor:
-            row = self._locate(task, actor)
-            if not row["pid"]:
-                return {"rows": [], "cursor": cursor, "silent": []}  # the task or actor has not run yet
-            nodes, filters["pid"] = [row["node"]], row["pid"]
-            since, until = max(since, row["started_s"] or 0.0), (row["ended_s"] or inf) + LATE_S
-            if row["function"]:
-                filters["function"] = row["function"]
-        rows, silent = read_lines(self._observer, self.names(), nodes, filters, since, until, pattern, tail)
+        since, nodes = max(_parse_cursor(cursor), since_s or 0.0), self._select_nodes(node)
+        if task:
+            filters["task"] = bytes.fromhex(self._known_task(task)["task_id"])
+        elif actor:
+            filters["task"] = self._creation_of(actor)
+        rows, silent = read_lines(self._observer, self.names(), nodes, filters, since, pattern, tail)
         last = rows[-1]["time_s"] if rows else _parse_cursor(cursor)
         return {"rows": rows, "cursor": repr(last), "silent": self._with_names(silent)}
 
-    def _locate(self, task: str, actor: str) -> dict[str, Any]:
-        """Return where and when a task or an actor runs; "pid" is 0 if it has not run."""
-        if task:
-            details = self.task(task)
-            if details:
-                return details
-            raise ConfigError(
-                f"task {task!r} is unknown, or its record has expired: `zmesh tasks` lists the known tasks"
-            )
-        filters = {"actor": _parse_id(self._expand_id(actor)[:48], "an actor", 24) + ACTOR_ID_SUFFIX}
-        result = self._observer.query(self._live_nodes(), _kinds(WorkerRuns), filters=filters, limit=1)
-        for row in of_type(WorkerRuns, result.rows):
-            node, pid = row.process.node, row.process.pid
-            # An actor's output is tagged with its class name. Take that name from any recorded method, which is named
-            # "Class.method".
-            name = next(iter(row.functions.values())).rpartition(".")[0]
-            return {"node": node.hex(), "pid": pid, "function": name, "started_s": None, "ended_s": None}
+    def _known_task(self, task: str) -> dict[str, Any]:
+        if details := self.task(task):
+            return details
+        raise ConfigError(f"task {task!r} is unknown, or its record has expired: `zmesh tasks` lists the known tasks")
+
+    def _creation_of(self, actor: str) -> bytes:
+        """Return the ID of an actor's creation task."""
+        creation = _parse_id(self._expand_id(actor)[:48], "an actor", 24)
+        filters = {"actor": creation + ACTOR_ID_SUFFIX}
+        if self._observer.query(self._live_nodes(), _kinds(WorkerRuns), filters=filters, limit=1).rows:
+            return creation
+        if self.task(creation.hex()):
+            return creation
         raise ConfigError(f"no actor {actor!r} has run in this mesh: `zmesh actors` lists the actors")
 
     def objects(self, *, limit: int = 100) -> dict[str, Any]:
@@ -509,7 +526,7 @@ class Watch:
     def hosts(self) -> dict[str, Any]:
         """List the hosts. Returns a dict with the keys "rows" (a list of HostRow), "more" and "silent"."""
         result = self._observer.query(self._live_nodes(), _kinds(HostInfo, WorkerInfo), limit=TRACE_MAX)
-        rows = host_rows(result.rows, self.members(), time())
+        rows = host_rows(result.rows, [member for member in self.members() if member["total"]], time())
         return {"rows": rows, "more": 0, "silent": self._with_names(result.silent)}
 
     def jobs(self) -> dict[str, Any]:
@@ -570,7 +587,7 @@ class Watch:
             "what" and "stacks".
         """
         if task:
-            row = self._locate(task, "")
+            row = self._known_task(task)
             if not row["pid"]:
                 raise ConfigError(f"task {task!r} has not run yet: `zmesh why {task}` shows what it is waiting for")
             node, pid = row["node"], row["pid"]
@@ -610,7 +627,7 @@ class Watch:
     # Debuggers. The dashboard is read-only and does not expose these.
 
     def debuggers(self) -> list[dict[str, Any]]:
-        """Return one dict per task that is paused in `breakpoint()`, longest-paused first."""
+        """Return one dict per task that is paused in a debugger, longest-paused first."""
         result = self._observer.query(self._live_nodes(), _kinds(DebugSession), limit=TRACE_MAX)
         sessions = sorted(of_type(DebugSession, result.rows), key=lambda session: session.since)
         return [debug_row(session, self.names()) | {"seen": 0} for session in sessions]

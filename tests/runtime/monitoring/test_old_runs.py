@@ -22,7 +22,7 @@ def recorders():
 def test_start_time_filter_applies_to_a_task_interrupted_by_worker_death(recorders, since, count):
     boxes = Mock(recorders=recorders)
     boxes.read.return_value = Mock(finished=False, owner=OWNER, seq=1, attempt=0, job=OWNER, start_s=1.0)
-    boxes.label.return_value.function = "f"
+    boxes.label.return_value = Mock(function="f", is_own_work=False)
     recordings = Recordings(bytes(8), boxes, list)
     recordings.ended(Mock(slot=0, pid=1, peer=OWNER, job=OWNER), "exit", "exited", "", 5.0)
     rows, _ = recordings.query(Query(1, ["runs"], {}, since, 10, 0.0, []), 100.0, 9.0)

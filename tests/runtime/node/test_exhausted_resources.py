@@ -27,12 +27,12 @@ def test_job_log_loses_only_the_affected_line_when_its_file_cannot_be_opened_or_
     logs, job, pwrite = job_logs.JobLogs(str(tmp_path)), bytes(16), os.pwrite
     with monkeypatch.context() as patch:
         patch.setattr(job_logs, "_File", no_descriptor)
-        logs.add(job, 1, 1, [("f", b"lost")], 1.0)
-    logs.add(job, 1, 1, [("f", b"first")], 2.0)
+        logs.add(job, 1, b"", 1, [("f", b"lost", b"")], 1.0)
+    logs.add(job, 1, b"", 1, [("f", b"first", b"")], 2.0)
     with monkeypatch.context() as patch:
         patch.setattr(os, "pwrite", lambda fd, data, offset: pwrite(fd, data[:-4], offset))
-        logs.add(job, 1, 1, [("f", b"torn")], 3.0)
-    logs.add(job, 1, 1, [("f", b"last")], 4.0)
+        logs.add(job, 1, b"", 1, [("f", b"torn", b"")], 3.0)
+    logs.add(job, 1, b"", 1, [("f", b"last", b"")], 4.0)
     rows, _ = logs.query(Query(1, ["line"], {}, 0.0, 10, 0.0, []), Mock(), 0.0)
     logs._jobs[job][0].close()
     assert [row.text for row in rows] == ["last", "first"]

@@ -25,13 +25,13 @@ class Node:
         self.effects: list[Any] = []
         self.sent: list[Any] = []
         self.function, self.alive = "f", True
-        self.outputs = Outputs(self.poller, self.timers, lambda peer: self.function, self._send, self.effects)
+        self.outputs = Outputs(self.poller, self.timers, lambda peer: (self.function, b""), self._send, self.effects)
         out, self.stdout = os.pipe2(os.O_NONBLOCK)
         err, self.stderr = os.pipe2(os.O_NONBLOCK)
         self.outputs.open(WORKER, out, err)
 
-    def _send(self, peer: bytes, stream: int, texts: list[Any]) -> bool:
-        assert peer == WORKER
+    def _send(self, peer: bytes, stream: int, texts: list[Any], tasks: list[bytes]) -> bool:
+        assert (peer, len(tasks)) == (WORKER, len(texts))
         self.sent += [(stream, *text) for text in texts]
         return self.alive
 

@@ -133,10 +133,10 @@ def test_status_record_of_an_actor_includes_its_last_started_call() -> None:
 
 def test_status_record_stores_the_function_name_and_whether_the_task_may_be_retried() -> None:
     boxes = BlackBoxes(2)
-    assert boxes.label(1) == ("", False)
+    assert boxes.label(1) == ("", False, False)
     label = boxes.label_writer(1)
-    label("räume", True)
-    assert boxes.label(1) == ("räume", True)
-    label("x" * 1000, False)
-    assert boxes.label(1) == ("x" * (LABEL_BYTES - 2), False)
-    assert boxes.label(0) == ("", False)
+    label("räume", True, False)
+    assert boxes.label(1) == ("räume", True, False)
+    label("x" * 1000, False, True)
+    assert boxes.label(1) == ("x" * (LABEL_BYTES - 3), False, True)
+    assert boxes.label(0) == ("", False, False)

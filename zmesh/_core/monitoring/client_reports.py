@@ -10,9 +10,9 @@ from itertools import islice
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._base.own_work import OWN
 from zmesh._core.effects import Effect, Send
 from zmesh._core.monitoring.client_parts import ClientParts
-from zmesh._core.monitoring.own_failures import OwnFailure, OwnFailures
 from zmesh._core.monitoring.process_calls import ProcessCalls
 from zmesh._core.object_values import error_text
 from zmesh._core.records import LEASED, QUEUED, RESOLVED, WAITING, Actor, Creation, MethodCall, Task
@@ -21,7 +21,7 @@ from zmesh._core.tasks.queues import TaskQueue
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason
-from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, ObjectID, PeerID, split_object_id
+from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID, split_object_id
 from zmesh._wire.messages import ERROR
 from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.messages.waiting import WaitKind
@@ -32,8 +32,6 @@ from zmesh._wire.rows import (
     CallSite,
     DebugSession,
     Dependents,
-    FailedTask,
-    FailureGroup,
     MetricSample,
     PendingGroup,
     PendingState,
@@ -78,7 +76,6 @@ class ClientReports:
     """Builds one client's replies to monitoring queries.
 
     Args:
-        failures: the errors of the client's tasks that never ran.
         process: callbacks that provide this process's metrics, actor status, debugger sessions and profiles.
         running: returns the actor calls that are running in this process.
     """
@@ -89,7 +86,6 @@ class ClientReports:
         effects: list[Effect],
         timers: Timers,
         parts: ClientParts,
-        failures: OwnFailures,
         process: ProcessCalls,
         running: Callable[[], Iterable[Running]],
     ) -> None:
@@ -97,9 +93,8 @@ class ClientReports:
         self._effects = effects
         self._timers = timers
         self._parts = parts
-        self._failures = failures
         self._process = process
-        self._running = running
+        self._all_running = running
         # Maps each group of waiting tasks to (time of the lookup, reason for waiting).
         self._cached_reasons: dict[Hashable, tuple[float, Reason]] = {}
 
@@ -138,10 +133,7 @@ class ClientReports:
             rows += unpack_rows(self._process.metrics())
         if ActorReport.KIND in query.what:
             rows += self._process.actor_reports()
-        if FailureGroup.KIND in query.what:
-            rows += map(self._failure_group, self._failures)
         if PendingTask.KIND in query.what:
-            rows += [row for row in map(self._failed_row, self._failures) if _matches_filters(row, query.filters)]
             rows += [row for row in map(self._running_row, self._running()) if _matches_filters(row, query.filters)]
             matching = self._matching_tasks(query.filters)
             listed = list(islice(matching, query.limit))
@@ -186,16 +178,19 @@ class ClientReports:
                 waits["sent", queue.key] = _Wait(None, rows)
         for actor in self._parts.actors.known.values():
             calls = [call for call in actor.queue if call.state == QUEUED]
-            if calls or actor.sent:
-                needs, first = f"actor {actor.name}", next(iter([*actor.sent.values(), *calls]))
+            first = next(filter(_is_listed, [*actor.sent.values(), *calls]), None)
+            if first is not None:
+                needs = f"actor {actor.name}"
                 rows = self._grouped(actor.sent.values(), "SENT", needs) + self._grouped(calls, "QUEUED", needs)
                 waits["actor", actor.oid] = _Wait(first, rows)
         waiting = self._parts.tasks.waiting()
         for row in self._grouped(waiting, "WAITING", "its arguments"):
             waits["arguments", row.function] = _Wait(next(task for task in waiting if task.seq == row.seq), [row])
-        for call in self._running():
+        running = self._running()
+        cpu_s = self._process.unrecorded_cpu_s() / len(running) if running else 0.0
+        for call in running:
             row = PendingGroup(
-                call.spec.name, "RUNNING", 1, "", "", WaitKind.RUNS, call.started, call.victim, call.seq, 0.0
+                call.spec.name, "RUNNING", 1, "", "", WaitKind.RUNS, call.started, call.victim, call.seq, cpu_s
             )
             waits.setdefault(("running", call.spec.name), _Wait(None, [])).rows.append(row)
         return waits
@@ -225,7 +220,7 @@ class ClientReports:
         """Group tasks by function, and return one row for each."""
         counts: dict[Any, int] = {}
         firsts: dict[Any, Task] = {}
-        for task in tasks:
+        for task in filter(_is_listed, tasks):
             spec = task.spec
             if spec in counts:
                 counts[spec] += 1
@@ -258,8 +253,8 @@ class ClientReports:
         task_id, function = filters.get("task"), filters.get("function", "")
         states = _STATES_BY_FILTER.get(str(filters.get("state", "")), ())
         for task in self._pending_tasks() if task_id else islice(self._pending_tasks(), LISTED_MAX):
-            if type(task) is Creation and task.actor.peer:
-                continue  # the actor has been created, so its creation task is not listed as pending
+            if not _is_listed(task):
+                continue
             id_matches = task_id is None or self.me + task.seq.to_bytes(8, "big") == task_id
             if id_matches and matches_function(task.spec.name, function) and task.state in states:
                 yield task
@@ -286,36 +281,13 @@ class ClientReports:
             worker=task.thief.peer if task.thief is not None and task.state == LEASED else b"",
         )
 
+    def _running(self) -> list[Running]:
+        return [call for call in self._all_running() if OWN not in call.spec.options]
+
     def _running_row(self, call: Running) -> PendingTask:
         """Return a row for an actor call that is running in this process. The caller also reports the call."""
         key = call.victim, call.seq
         return PendingTask(key, call.attempt, call.spec.name, "RUNNING", call.started, worker=self.me)
-
-    def _failed_row(self, failure: OwnFailure) -> FailedTask:
-        return FailedTask(
-            (self.me, failure.seq),
-            failure.attempt,
-            failure.function,
-            failure.error_type,
-            failure.error,
-            failure.call_site,
-            submitted_at=self._parts.times.of(failure.seq),
-            ended_at=failure.failed_at,
-        )
-
-    def _failure_group(self, failure: OwnFailure) -> FailureGroup:
-        return FailureGroup(
-            failure.function,
-            failure.error_type,
-            failure.call_site,
-            count=1,
-            first_at=failure.failed_at,
-            last_at=failure.failed_at,
-            nodes=[self.me[:NODE_ID_BYTES]],
-            traceback=failure.error,
-            owner=self.me,
-            seq=failure.seq,
-        )
 
     def _submissions(self, tasks: bytes) -> list[Row]:
         """Return the submission times of this client's tasks, and the first call site of each function.
@@ -337,7 +309,11 @@ class ClientReports:
     # Actors.
 
     def _own_actors(self) -> list[Row]:
-        return [self._actor_row(actor) for actor in self._parts.actors.known.values() if actor.creation is not None]
+        return [
+            self._actor_row(actor)
+            for actor in self._parts.actors.known.values()
+            if actor.creation is not None and OWN not in actor.creation.spec.options
+        ]
 
     @staticmethod
     def _actor_row(actor: Actor) -> ActorInfo:
@@ -354,8 +330,9 @@ class ClientReports:
             state = "ALIVE"
         else:
             state = "RESTARTING" if creation.attempt else "PENDING_CREATION"
+        calls = actor.open - sum(OWN in call.spec.options for call in actor.sent.values())
         return ActorInfo(
-            actor.oid, actor.name, actor.called, actor.namespace, state, actor.peer, creation.attempt, actor.open, cause
+            actor.oid, actor.name, actor.called, actor.namespace, state, actor.peer, creation.attempt, calls, cause
         )
 
     # Looking up why tasks are waiting.
@@ -393,7 +370,12 @@ class ClientReports:
         self._parts.reasons.explain(task, cache_reason, now)
 
 
-def _matches_filters(row: PendingTask | FailedTask, filters: dict[str, Any]) -> bool:
+def _is_listed(task: Task) -> bool:
+    """An actor's creation task stays pending for as long as the actor lives, but is listed only until it is created."""
+    return OWN not in task.spec.options and not (type(task) is Creation and task.actor.peer)
+
+
+def _matches_filters(row: PendingTask, filters: dict[str, Any]) -> bool:
     """Return whether a task's row matches the "task" and "function" filters."""
     owner, seq = row.task
     id_matches = filters.get("task") in (None, owner + seq.to_bytes(8, "big"))

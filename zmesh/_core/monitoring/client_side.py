@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class ClientMonitoring:
     """Receives one client's monitoring queries.
 
-    This class also records tasks that fail without running, because such tasks leave no other trace for a later query.
+    It also reports the tasks that fail without running, because they leave no other trace.
     """
 
     def __init__(self, me: PeerID, effects: list[Effect], timers: Timers, parts: ClientParts) -> None:
@@ -31,13 +31,13 @@ class ClientMonitoring:
         self.process = ProcessCalls()
         self._running: Callable[[], Iterable[Running]] = tuple
         self._reports: ClientReports | None = None
-        failures = self._failures = OwnFailures(timers)
-        parts.tasks.set_failure_callback(failures.note)
+        self.failures = OwnFailures(lambda: self.me, effects, timers, parts.times)
+        parts.tasks.set_failure_callback(self.failures.note)
 
         def create_reports() -> "ClientReports":
             from zmesh._core.monitoring.client_reports import ClientReports
 
-            return ClientReports(self.me, effects, timers, parts, failures, self.process, self._running)
+            return ClientReports(self.me, effects, timers, parts, self.process, self._running)
 
         self._create_reports = create_reports
 

@@ -14,7 +14,7 @@ from zmesh._core.host_names import node_text
 from zmesh._core.monitoring.rows import merge
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages.monitoring import Query, QueryReply, invalid_filter
+from zmesh._wire.messages.monitoring import Keep, Query, QueryReply, invalid_filter
 from zmesh._wire.rows import (
     CLIENT_ROWS,
     ActorInfo,
@@ -133,6 +133,14 @@ class NodeMonitoring:
             )
         else:
             self._reply(number, now)
+
+    def handle_keep(self, peer: PeerID, message: Keep, now: float) -> None:
+        """Keep a program's rows. A remote client's node ends with its program, so its relay keeps them."""
+        del peer
+        if relay := self._host.relay():
+            self._effects.append(Send(node_peer(relay), message))
+        else:
+            self._host.keep(message.rows, now)
 
     def _ask_clients(self, number: int, client_kinds: list[str], now: float) -> None:
         """Forward a pending query to this host's clients, and note those that cannot reply."""

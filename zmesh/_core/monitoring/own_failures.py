@@ -1,66 +1,92 @@
-"""Records tasks that failed without running, e.g. because they were unschedulable or a node died.
+"""Reports the tasks whose failure no worker has recorded, because they never ran or their host was lost.
 
-Only a task's owner knows about such a failure.
+Only a task's owner knows of such a failure. It tells its node, so that the record outlives the program.
 """
 
-from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from zmesh._base.dataclass import dataclass
-from zmesh._core.records import Task
+from zmesh._base.own_work import OWN
+from zmesh._core.effects import Effect, Send
+from zmesh._core.monitoring.submission_times import SubmissionTimes
+from zmesh._core.records import Creation, Entry, Task
 from zmesh._core.timers import Timers
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
+from zmesh._wire.messages.monitoring import Keep
 
-KEPT_MAX = 200
+if TYPE_CHECKING:
+    from zmesh._wire.rows import FailedTask
+
+LISTED_MAX = 200  # beyond this many failures at once, those of one function and kind become one row with a count
 TEXT_MAX = 1000  # error messages are truncated to this many characters
-# The error types to record. To avoid duplicate reports, this list omits the errors that workers and nodes record.
-NOT_RUN = (
+# Workers and nodes record the other errors.
+UNRECORDED = (
     "TaskUnschedulableError",
     "NodeDiedError",
     "ObjectLostError",
+    "OwnerDiedError",
     "ActorDiedError",
+    "ActorUnavailableError",
     "ActorUnschedulableError",
+    "ActorPlacementGroupRemovedError",
     "TaskPlacementGroupRemovedError",
     "StreamReplayError",
 )
-
-
-@dataclass(slots=True)
-class OwnFailure:
-    """A task that failed without running."""
-
-    seq: int
-    attempt: int
-    function: str
-    error_type: str
-    error: str
-    call_site: str
-    failed_at: float = 0.0
+IS_EXIT = "_is_exit"  # among an error's attributes: the call has ended its actor on purpose, which is no failure
 
 
 class OwnFailures:
-    """One client's most recent tasks that failed without running."""
+    """One client's failures that it has yet to report."""
 
-    def __init__(self, timers: Timers) -> None:
+    def __init__(self, me: Callable[[], PeerID], effects: list[Effect], timers: Timers, times: SubmissionTimes) -> None:
+        self._me = me
+        self._effects = effects
         self._timers = timers
-        self._kept: deque[OwnFailure] = deque(maxlen=KEPT_MAX)
-        self._unstamped: list[OwnFailure] = []  # failures that have no timestamp yet
+        self._times = times
+        self._unsent: list[FailedTask] = []
+        self._latest: dict[tuple[str, str], FailedTask] = {}  # among those, by function and kind
 
-    def __iter__(self) -> Iterator[OwnFailure]:
-        return iter(self._kept)
+    def note(self, task: Task, failed_input: Entry | None) -> None:
+        """Handle a task that has failed with a system error, or with the error of an input."""
+        if OWN in task.spec.options:
+            return
+        if failed_input is not None:
+            cause = failed_input if isinstance(failed_input, Task) else None
+            origin = f", the result of {cause.spec.name}," if cause is not None else ""
+            self._add(task, "TaskError", f"it did not run, because an argument{origin} has failed", cause)
+            return
+        error_type, message, attributes = task.value
+        is_death = type(task) is Creation and error_type == "ActorDiedError"  # the list of actors shows those
+        if error_type in UNRECORDED and not is_death and not attributes.get(IS_EXIT):
+            self._add(task, error_type, str(message)[:TEXT_MAX], None)
 
-    def note(self, task: Task) -> None:
-        """Record a task that failed with a system error, if the error's type is listed in NOT_RUN."""
-        error_type, message = task.value[:2]
-        if error_type in NOT_RUN and len(self._unstamped) < KEPT_MAX:
-            spec = task.spec
-            failure = OwnFailure(task.seq, task.attempt, spec.name, error_type, str(message)[:TEXT_MAX], spec.call_site)
-            if not self._unstamped:
-                self._timers.set(0.0, self._stamp)
-            self._unstamped.append(failure)
-            self._kept.append(failure)
+    def _add(self, task: Task, error_type: str, text: str, cause: Task | None) -> None:
+        from zmesh._wire.rows import FailedTask
 
-    def _stamp(self, now: float) -> None:
-        """Timestamp the new failures. This runs from a timer, because `note` is not given the time."""
-        for failure in self._unstamped:
-            failure.failed_at = now
-        self._unstamped.clear()
+        spec = task.spec
+        if len(self._unsent) >= LISTED_MAX and (spec.name, error_type) in self._latest:
+            self._latest[spec.name, error_type].count += 1
+            return
+        if not self._unsent:
+            self._timers.set(0.0, self.send)
+        row = FailedTask(
+            task=(self._me(), task.seq),
+            job=spec.job,
+            attempt=task.attempt,
+            function=spec.name,
+            error_type=error_type,
+            error=f"{error_type}: {text}",
+            call_site=spec.call_site,
+            submitted_at=self._times.of(task.seq),
+            cause=() if cause is None else (self._me(), cause.seq),
+        )
+        self._unsent.append(row)
+        self._latest[spec.name, error_type] = row
+
+    def send(self, now: float) -> None:
+        """Report the new failures."""
+        rows, self._unsent, self._latest = self._unsent, [], {}
+        for row in rows:
+            row.ended_at = max(now, row.submitted_at)
+        if rows:
+            self._effects.append(Send(node_peer(self._me()[:NODE_ID_BYTES]), Keep([row.pack() for row in rows])))

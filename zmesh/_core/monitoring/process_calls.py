@@ -21,9 +21,11 @@ class ProcessCalls:
         actor_reports: returns the status that the actors in this process publish.
         debug: passes input to a task that is paused in the debugger, and returns a row for each paused task.
         profile: samples this process's stacks for a while, then passes the rows to the callback.
+        unrecorded_cpu_s: returns the CPU time that this process has used since it last recorded a call.
     """
 
     metrics: Callable[[], list[Any]] = list
     actor_reports: Callable[[], Rows] = list
     debug: Callable[[dict[str, Any]], Rows] = lambda filters: []
     profile: Callable[[dict[str, Any], Callable[[Rows], None]], None] = lambda filters, then: then([])
+    unrecorded_cpu_s: Callable[[], float] = float

@@ -9,6 +9,7 @@ from typing import Any
 
 from zmesh._wire.rows import (
     DurationHistogram,
+    FailedTask,
     FailureGroup,
     FunctionStats,
     MetricSample,
@@ -137,6 +138,10 @@ def _merge_tasks(rows: list[PendingTask], limit: int) -> tuple[list[PendingTask]
     return _truncate(sorted(rows, key=lambda row: row.since), limit)
 
 
+def _merge_failed_tasks(rows: list[FailedTask], limit: int) -> tuple[list[FailedTask], int]:
+    return _truncate(sorted(rows, key=lambda row: -row.ended_at), limit)
+
+
 def _merge_runs(rows: list[WorkerRuns], limit: int) -> tuple[list[WorkerRuns], int]:
     """Keep at most `limit` runs, in their original order.
 
@@ -180,6 +185,7 @@ def _rank(outcome: int) -> int:
 _MERGES: dict[type[Row], Callable[[list[Any], int], tuple[list[Any], int]]] = {
     FunctionStats: _merge_functions,
     DurationHistogram: _merge_durations,
+    FailedTask: _merge_failed_tasks,
     FailureGroup: _merge_failures,
     PendingGroup: _merge_pending_groups,
     PendingTask: _merge_tasks,

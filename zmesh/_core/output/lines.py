@@ -4,6 +4,8 @@ A worker writes a marker into its output when it switches functions, and when a 
 `mark`. The end of stderr is kept so that it can be included in the error message if the worker dies.
 """
 
+import contextlib
+
 MARK = b"\x00\x1dzmesh:"  # starts a marker; never occurs in text, and is very unlikely in binary data
 _BETWEEN, _END = b"\x1d", b"\x1d\x00"
 LINE_BYTES_MAX = 1024 * 1024  # a longer line is cut into pieces of this size
@@ -14,6 +16,9 @@ POOL_WORKER, DASK_TASK = UNPREFIXED = "pool:Worker", "dask:"
 
 # A marker whose second name starts with this carries a piece of a log record. It is also the function of that Text.
 RECORD = "\x01record"
+
+# A marker whose second name starts with this carries the ID of the task that writes before or after it.
+TASK = "\x01task"
 
 Text = tuple[str, bytes]  # (function, lines); the last line may continue in the function's next Text
 
@@ -28,22 +33,42 @@ def mark(before: str, after: str) -> bytes:
     return MARK + before.encode(errors="replace") + _BETWEEN + after.encode(errors="replace") + _END
 
 
+def task_mark(function: str, before: bytes = b"", after: bytes = b"") -> bytes:
+    """Return a marker that separates the output of two tasks.
+
+    Args:
+        before: A task that has ended with unread output.
+        after: Or else a call of a concurrent actor. Each marks its output, so this holds until the next marker.
+    """
+    return mark(function, f"{TASK}{before.hex()} {after.hex()}")
+
+
 class LogStream:
-    """Splits one worker's stdout or stderr into lines."""
+    """Splits one worker's stdout or stderr into lines.
+
+    Attributes:
+        tasks: The ID of the task that has written each text which `feed` has last returned.
+        task: That of any later text.
+    """
 
     def __init__(self) -> None:
         self._name = ""
         self._partial = b""  # the last line, if it has no newline yet
         self._tail = b""
+        self.tasks: list[bytes] = []
+        self.task = b""
+        self._is_marked = False  # whether only markers change `task`
 
-    def feed(self, data: bytes, name: str) -> list[Text]:
+    def feed(self, data: bytes, name: str, task: bytes = b"") -> list[Text]:
         """Process data from the pipe, and return the text to display, grouped by function.
 
         Args:
             name: the function that the worker ran just before the read. The text is attributed to this function, unless
                 a marker says otherwise.
+            task: Likewise, the ID of the task or call.
         """
         shown: list[Text] = []
+        self.tasks, self.task = [], self.task if self._is_marked else task
         first, *others = data.split(MARK)
         for piece in others:
             names, _, text = piece.partition(_END)
@@ -54,9 +79,20 @@ class LogStream:
             elif after.startswith(RECORD.encode()):
                 shown.append((RECORD, after[len(RECORD) :]))
                 after = before
+            elif after.startswith(TASK.encode()):
+                self._switch_task(after[len(TASK) :], len(shown))
+                after = before
             first, name = text, after.decode(errors="replace")
         self._append(name, first, shown)
+        self.tasks += [self.task] * (len(shown) - len(self.tasks))
         return shown
+
+    def _switch_task(self, ids: bytes, texts: int) -> None:
+        with contextlib.suppress(ValueError):  # binary output that resembles a marker
+            before, after = map(bytes.fromhex, ids.decode().split(" "))
+            self.tasks += [before or self.task] * (texts - len(self.tasks))
+            if after:
+                self.task, self._is_marked = after, True
 
     @property
     def unfinished(self) -> bool:

@@ -84,7 +84,7 @@ from zmesh._wire.messages import (
 )
 from zmesh._wire.messages.actors import GROUPS, KillActor, Outlive
 from zmesh._wire.messages.links import Carry, Switch
-from zmesh._wire.messages.monitoring import Query, QueryReply
+from zmesh._wire.messages.monitoring import Keep, Query, QueryReply
 from zmesh._wire.messages.nodes import IT_LEFT, Expelled, PeersDied
 from zmesh._wire.messages.objects import HoldAtLeast, ListObjects, Objects, Recount, Uncounted
 from zmesh._wire.messages.store import SegmentsInUse
@@ -303,7 +303,8 @@ class NodeCore:
         directory = self.directory
         return {
             Hello: self._hello,
-            Goodbye: self._goodbye,
+            Goodbye: lambda peer, m, now: self.client_ended(peer, now),
+            Keep: self.monitoring.handle_keep,
             Demand: self._demand,
             Unstolen: lambda peer, m, now: self.stalled_programs.heard_from(peer, now),
             Outlive: self._outlive,
@@ -444,11 +445,6 @@ class NodeCore:
         self.groups.client_gone(peer, now)
         self.matchmaking.match(now)
         self.job_workers.worker_ended(worker)
-
-    def _goodbye(self, peer: PeerID, message: Goodbye, now: float) -> None:
-        if message.metrics:
-            self.host.keep_metrics(message.metrics)
-        self.client_ended(peer, now)
 
     def client_ended(self, peer: PeerID, now: float) -> None:
         """Clean up after a driver or observer that has died or sent Goodbye."""

@@ -111,9 +111,9 @@ class OwnedTasks:
         self.many: dict[int, Task] = {}  # unresolved tasks whose num_returns is not 1, by seq
         self.open = 0  # unresolved tasks
         self.unhandled = UnhandledErrors(effects, timers)
-        self._failure_callback: Callable[[Task], None] = lambda task: None
+        self._failure_callback: Callable[[Task, Entry | None], None] = lambda task, failed_input: None
 
-    def set_failure_callback(self, callback: Callable[[Task], None]) -> None:
+    def set_failure_callback(self, callback: Callable[[Task, Entry | None], None]) -> None:
         """Set the callback to run when a task fails with a system error, as opposed to an exception in user code."""
         self._failure_callback = callback
 
@@ -253,7 +253,7 @@ class OwnedTasks:
     def _fail_dependent(self, task: Task, entry: Entry) -> None:
         """Fail a task with the error of its failed input."""
         self.unhandled.mark_retrieved(entry)
-        self.resolve(task, entry.status, entry.value)
+        self.resolve(task, entry.status, entry.value, entry)
 
     # Outcomes.
 
@@ -320,7 +320,7 @@ class OwnedTasks:
                 self._owner.record_lineage(task, stored)
             self.resolve(task, INLINE, None)
 
-    def resolve(self, task: Task, status: int, value: Any) -> None:
+    def resolve(self, task: Task, status: int, value: Any, failed_input: Entry | None = None) -> None:
         """Set the task's final outcome. An error is also assigned to each of the task's pending outputs."""
         assert task.state is not RESOLVED, "a task is resolved once"
         task.state = RESOLVED
@@ -349,8 +349,8 @@ class OwnedTasks:
         if status in FAILURE_STATUSES:
             # Track the error before `_references.resolved` below, which frees the value if it has no references.
             self.unhandled.failed(task)
-            if status == ERROR:
-                self._failure_callback(task)
+            if status == ERROR or failed_input is not None:
+                self._failure_callback(task, failed_input)
         if task.share is not None or status == STORED:
             self._references.resolved(task, task.spec)
         inputs = task.inputs

@@ -1,7 +1,8 @@
 // The page's frame: tabs, the live indicator, the theme, keyboard shortcuts, and routing by URL.
 
 import { render } from "preact";
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useState } from "preact/hooks";
+import { Actors } from "zmesh/actors";
 import { pulse, report } from "zmesh/ask";
 import { clock, duration } from "zmesh/format";
 import { Hosts } from "zmesh/hosts";
@@ -13,8 +14,8 @@ import { html } from "zmesh/parts";
 import { Profile } from "zmesh/profile";
 import { Task, Tasks } from "zmesh/tasks";
 
-const TABS = { "": "Now", tasks: "Tasks", hosts: "Hosts", memory: "Memory", logs: "Logs", jobs: "Jobs", profile: "Profile" };
-const SCREENS = { "": Now, tasks: Tasks, task: Task, hosts: Hosts, memory: Memory, logs: Logs, jobs: Jobs, profile: Profile };
+const TABS = { "": "Now", tasks: "Tasks", actors: "Actors", hosts: "Hosts", memory: "Memory", logs: "Logs", jobs: "Jobs", profile: "Profile" };
+const SCREENS = { "": Now, tasks: Tasks, task: Task, actors: Actors, hosts: Hosts, memory: Memory, logs: Logs, jobs: Jobs, profile: Profile };
 
 const address = () => {
   const [screen, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
@@ -69,6 +70,9 @@ function App() {
   const [{ screen, query }, go] = useState(address);
   useEffect(() => {
     const changed = () => go(address());
+    const scrolled = () => history.replaceState({ top: scrollY }, "");
+    history.scrollRestoration = "manual";
+    addEventListener("click", scrolled, true);
     const typed = (event) => {
       if (event.ctrlKey || event.metaKey || event.altKey || /INPUT|SELECT|TEXTAREA/.test(event.target.tagName)) return;
       const tab = Object.keys(TABS)[Number(event.key) - 1];
@@ -79,14 +83,15 @@ function App() {
     addEventListener("hashchange", changed);
     addEventListener("keydown", typed);
     return () => {
+      removeEventListener("click", scrolled, true);
       removeEventListener("hashchange", changed);
       removeEventListener("keydown", typed);
     };
   }, []);
-  useEffect(() => {
-    scrollTo(0, 0);
+  useLayoutEffect(() => {
+    scrollTo(0, history.state?.top ?? 0);
     if (screen) document.title = `${TABS[screen] ?? "Task"} · zmesh`;
-  }, [screen]);
+  }, [screen, query.get("id")]);
   const Screen = SCREENS[screen];
   const here = screen === "task" ? "tasks" : screen;
   const tabs = Object.entries(TABS).filter(([name]) => !report || name !== "profile");

@@ -3,14 +3,16 @@
 import { useState } from "preact/hooks";
 import { ask, clockNow, report, useAnswer } from "zmesh/ask";
 import { ago, count, duration, percent, plural, size } from "zmesh/format";
-import { Empty, Head, Notice, Sorter, Spark, State, html, link, sorted } from "zmesh/parts";
+import { Empty, Head, Notice, Sorter, Spark, State, html, link, sorted, useKept } from "zmesh/parts";
 
 const SHOWN = 50;
 
-const worst = (row) =>
-  (row.state === "alive" ? 0 : 4) + (row.memory && row.memory_used / row.memory > 0.9 ? 2 : 0) + (row.cpus ? row.cpus_busy / row.cpus : 0);
+const isLost = (row) => row.state === "dead" || row.state === "suspect";
 
-function Stack({ worker }) {
+const worst = (row) =>
+  (isLost(row) ? 4 : row.state === "left" ? -1 : 0) + (row.memory && row.memory_used / row.memory > 0.9 ? 2 : 0) + (row.cpus ? row.cpus_busy / row.cpus : 0);
+
+export function Stack({ worker }) {
   const [text, set] = useState("");
   const look = () => {
     set("loading…");
@@ -36,27 +38,28 @@ const Workers = ({ rows, now }) => html`<table class="fold workers">
 </table>`;
 
 function Host({ row, now }) {
-  const [open, set] = useState(false);
-  const dead = row.state !== "alive";
+  const [open, set] = useKept(`host ${row.node}`, false);
+  const dead = Boolean(row.last_words) || row.state === "dead" || row.state === "left";
   const { history = {} } = row;
   const net = history.net ?? [];
   const span = `${duration((history.cpu?.length ?? 0) * (history.step_s ?? 1))}`;
   const line = (name, values, most, shown) => html`<td class="chart" data-name=${name}>${shown}<${Spark} values=${values} most=${most} label="${name} in the last ${span}" /></td>`;
   return html`
-    <tr class=${dead ? "dead" : ""}>
+    <tr class=${isLost(row) ? "dead" : ""}>
       <td class="wide"><button class="plain" aria-expanded=${open} disabled=${!row.workers.length} onClick=${() => set(!open)}>${row.name || "this host"}</button>
         <span class="soft">${row.address.replace(/:27700$/, "")}</span></td>
       ${dead
-        ? html`<td colspan="4"><${State} of=${row.state} /><span class="soft">${row.last_words}</span></td>`
-        : html`${line("CPUs", history.cpu, 1, `${Number(row.cpus_busy.toFixed(1))} of ${row.cpus}`)}
-          ${line("memory", history.memory, 1, percent(row.memory ? row.memory_used / row.memory : 0))}
+        ? html`<td colspan="5"><${State} of=${row.state} /> <span class="soft">${row.last_words}</span></td>`
+        : html`<td class="nowrap" data-name="CPUs reserved">${Number(row.cpus_busy.toFixed(1))} of ${row.cpus}</td>
+          ${line("CPU use", history.cpu, 1, percent(history.cpu?.at(-1) ?? 0))}
+          ${line("memory", history.memory, 1, `${percent(row.memory ? row.memory_used / row.memory : 0)} of ${size(row.memory)}`)}
           ${line("store", history.store, 1, size(row.store_used))}
           ${line("network", net, Math.max(1e6, ...net), net.length ? `${size(net.at(-1))}/s` : "–")}`}
       <td class="n ${dead ? "gone" : ""}" data-name="workers">${count(row.workers.length)}</td>
       <td class="n soft ${row.idle_s === null || dead ? "gone" : ""}" data-name="idle for">${row.idle_s === null || dead ? "–" : duration(row.idle_s)}</td>
     </tr>
-    ${row.problem && html`<tr class="opened"><td colspan="7" class="bad">${row.problem}</td></tr>`}
-    ${open && html`<tr class="opened"><td colspan="7"><${Workers} rows=${row.workers} now=${now} /></td></tr>`}
+    ${row.problem && html`<tr class="opened"><td colspan="8" class="bad">${row.problem}</td></tr>`}
+    ${open && html`<tr class="opened"><td colspan="8"><${Workers} rows=${row.workers} now=${now} /></td></tr>`}
   `;
 }
 
@@ -69,7 +72,7 @@ function sums(rows) {
       const sum = found.get(`${key}=${value}`) ?? { name: `${key}=${value}`, hosts: 0, dead: 0, cpus: 0, busy: 0 };
       found.set(sum.name, sum);
       sum.hosts += 1;
-      sum.dead += row.state !== "alive";
+      sum.dead += isLost(row);
       sum.cpus += row.state === "alive" ? row.cpus : 0;
       sum.busy += row.state === "alive" ? row.cpus_busy : 0;
     }
@@ -78,7 +81,7 @@ function sums(rows) {
 
 export function Hosts({ query, search }) {
   const { data, error } = useAnswer("hosts", {}, { seconds: 2 });
-  const [order, set] = useState(["worst", true]);
+  const [order, set] = useKept("order of hosts", ["worst", true]);
   const text = query.get("q") ?? "";
   if (!data) return error ? html`<${Notice} text=${error} />` : html`<p class="soft">Loading from the mesh…</p>`;
   const now = clockNow();
@@ -88,7 +91,8 @@ export function Hosts({ query, search }) {
     order,
   );
   const labels = data.rows.length > 8 ? sums(data.rows) : [];
-  const dead = data.rows.filter((row) => row.state !== "alive").length;
+  const dead = data.rows.filter(isLost).length;
+  const trouble = error ? "not up to date" : dead ? `${count(dead)} lost in the last hour` : data.silent?.length ? "not all responding" : "";
   const head = (by, name, look) => html`<${Sorter} by=${by} name=${name} order=${order} set=${set} class=${look} />`;
   return html`
     <${Notice} text=${error} />
@@ -96,7 +100,7 @@ export function Hosts({ query, search }) {
     html`<section>
       <${Head} title="By label" />
       <div class="scroll"><table>
-        <thead><tr><th>Label</th><th class="n">Hosts</th><th class="n">Lost</th><th style=${{ width: "45%" }}>CPUs busy</th><th class="n"></th></tr></thead>
+        <thead><tr><th>Label</th><th class="n">Hosts</th><th class="n">Lost</th><th style=${{ width: "45%" }}>CPUs reserved</th><th class="n"></th></tr></thead>
         <tbody>
           ${labels.map(
             (sum) => html`<tr><td><a href=${link("hosts", { q: sum.name })}>${sum.name}</a></td><td class="n">${count(sum.hosts)}</td>
@@ -108,11 +112,11 @@ export function Hosts({ query, search }) {
       </table></div>
     </section>`}
     <section>
-      <${Head} title=${plural(data.rows.length, "host")}><span class=${dead ? "bad" : ""}>${dead ? `${count(dead)} lost in the last hour` : "all responding"}</span><//>
+      <${Head} title=${plural(data.rows.filter((row) => row.state !== "left").length, "host")}><span class=${trouble ? "bad" : ""}>${trouble || "all responding"}</span><//>
       ${data.rows.length > 8 && html`<div class="tools"><input type="search" aria-label="Search hosts" placeholder="name, address or label=value" value=${text} onInput=${search} /></div>`}
       <div class="scroll"><table class="fold hosts">
         <thead><tr>
-          ${head("name", "Host")}${head("cpus_busy", "CPUs")}${head("mem", "Memory")}${head("store_used", "Store")}<th>Network</th>${head("many", "Workers", "n")}${head("idle_s", "Idle for", "n")}
+          ${head("name", "Host")}${head("cpus_busy", "CPUs reserved")}<th>CPU use</th>${head("mem", "Memory")}${head("store_used", "Store")}<th>Network</th>${head("many", "Workers", "n")}${head("idle_s", "Idle for", "n")}
         </tr></thead>
         <tbody>${rows.slice(0, SHOWN).map((row) => html`<${Host} key=${row.node} row=${row} now=${now} />`)}</tbody>
       </table></div>

@@ -1,9 +1,8 @@
 // Running and finished programs, and the autoscaling pools.
 
-import { useState } from "preact/hooks";
 import { clockNow, useAnswer } from "zmesh/ask";
 import { ago, count, duration } from "zmesh/format";
-import { Empty, Head, Notice, Spark, State, html } from "zmesh/parts";
+import { Empty, Head, Notice, Spark, State, html, shortId, useKept } from "zmesh/parts";
 import { FIRST } from "zmesh/now";
 
 const POLLS = 300; // polls shown in the chart of a search
@@ -40,6 +39,7 @@ const within = (times, share) => {
 const Served = ({ of: one, span }) => html`<tr>
   <td class="name"><code>${one.application}</code></td>
   <td><code>${one.deployment}</code></td>
+  <td class="text"><${State} of=${one.status} />${one.message && html`<br /><span class="soft" title=${one.message}>${one.message}</span>`}</td>
   <td class="n" data-name="replicas">${count(one.replicas)}</td>
   <td class="n" data-name="hosts">${count(one.hosts)}</td>
   <td class="n" data-name="requests/s">${one.fresh === null || !span ? "–" : count(Math.round(one.fresh / span))}</td>
@@ -56,12 +56,12 @@ const climb = ({ best, past = [best], mode }) => {
   return known.map((value) => (high > low ? (value - low) / (high - low) : 0.5));
 };
 
-const Search = ({ of: one }) => {
+const Search = ({ of: one, now }) => {
   const done = one.ended + one.failed;
   const all = one.planned ?? done + one.running;
   const part = (number, name = "", background = "var(--soft)") => number > 0 && html`<i class=${name} style=${{ flexGrow: number, background }}></i>`;
   return html`<tr>
-    <td class="name"><code>${one.name}</code></td>
+    <td class="name"><code>${one.name}</code>${one.ended_s && html` <span class="soft">ended ${ago(one.ended_s, now)}</span>`}</td>
     <td class="n" data-name="trials">${count(done)}${one.planned === null ? "" : ` of ${count(one.planned)}`}</td>
     <td class="wide" style=${{ width: "20%" }}><div class="bar">
       ${part(one.ended)}${part(one.failed, "bad", "")}${part(one.running, "running")}${part(all - done - one.running, "", "")}
@@ -73,12 +73,13 @@ const Search = ({ of: one }) => {
 };
 
 function Job({ of: job, now }) {
-  const [open, set] = useState(false);
+  const [open, set] = useKept(`job ${job.id}`, false);
   const called = job.name && !job.command.includes(job.name) && html`${job.name} `;
   const name = html`${called}<code title=${job.command}>${job.command || job.id}</code>`;
   return html`
     <tr>
       <td><${State} of=${job.state} /></td>
+      <td class="name"><code>${job.id === job.program ? shortId(job.id) : job.id}</code></td>
       <td class="text wide">${job.tail ? html`<button class="plain" aria-expanded=${open} onClick=${() => set(!open)}>${name}</button>` : name}
         ${job.attempt > 0 && html`<span class="soft"> run ${job.attempt + 1}</span>`}
         ${job.why && html`<br /><span class=${job.state === "FAILED" ? "bad" : "soft"}>${job.why}</span>`}</td>
@@ -87,7 +88,7 @@ function Job({ of: job, now }) {
       <td class="n" data-name="ran">${job.started_s ? duration((job.ended_s ?? now) - job.started_s) : "–"}</td>
       <td class="n ${job.exit_code ? "bad" : ""}" data-name="exit code">${job.exit_code ?? "–"}</td>
     </tr>
-    ${open && html`<tr class="opened"><td colspan="6"><pre>${job.tail}</pre></td></tr>`}
+    ${open && html`<tr class="opened"><td colspan="7"><pre>${job.tail}</pre></td></tr>`}
   `;
 }
 
@@ -111,7 +112,7 @@ export function Jobs() {
       ${data.rows.length === 0
         ? html`<${Empty} title="No program is using this mesh" text="A program connects with its first zmesh call and disconnects when it exits." code=${FIRST} />`
         : html`<div class="scroll"><table class="fold">
-            <thead><tr><th>State</th><th>Program</th><th>Host</th><th>Started</th><th class="n">Ran for</th><th class="n">Exit code</th></tr></thead>
+            <thead><tr><th>State</th><th>ID</th><th>Program</th><th>Host</th><th>Started</th><th class="n">Ran for</th><th class="n">Exit code</th></tr></thead>
             <tbody>
               ${data.rows.map((job) => html`<${Job} key=${job.id} of=${job} now=${now} />`)}
             </tbody>
@@ -129,7 +130,7 @@ export function Jobs() {
     html`<section>
       <${Head} title="Deployments" />
       <div class="scroll"><table class="fold">
-        <thead><tr><th>Application</th><th>Deployment</th><th class="n">Replicas</th><th class="n">Hosts</th><th class="n">Requests/s</th>
+        <thead><tr><th>Application</th><th>Deployment</th><th>Health</th><th class="n">Replicas</th><th class="n">Hosts</th><th class="n">Requests/s</th>
           <th class="n">p50 latency</th><th class="n">p95 latency</th><th class="n">Requests</th><th class="n">Failed</th></tr></thead>
         <tbody>${data.served.map((one) => html`<${Served} key=${`${one.application}/${one.deployment}`} of=${one} span=${data.span} />`)}</tbody>
       </table></div>
@@ -139,7 +140,7 @@ export function Jobs() {
       <${Head} title="Hyperparameter searches"><span>the line is the best result since this page was opened</span><//>
       <div class="scroll"><table class="fold">
         <thead><tr><th>Search</th><th class="n">Trials</th><th></th><th class="n">Failed</th><th class="n">Best</th><th></th></tr></thead>
-        <tbody>${data.searches.map((one) => html`<${Search} key=${one.name} of=${one} />`)}</tbody>
+        <tbody>${data.searches.map((one) => html`<${Search} key=${one.name} of=${one} now=${now} />`)}</tbody>
       </table></div>
     </section>`}
     ${data.operators?.length > 0 &&

@@ -36,7 +36,8 @@ export const LogLines = ({ rows }) => html`<ol class="log short">
 </ol>`;
 
 export function Logs({ query, search }) {
-  const given = { grep: query.get("q") ?? "", function: query.get("function") ?? "", node: query.get("node") ?? "", tail: 500 };
+  const text = query.get("q") ?? "";
+  const given = { grep: text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), function: query.get("function") ?? "", node: query.get("node") ?? "", tail: 500 };
   const { data, error } = useAnswer("logs", given, { merge });
   const [paused, pause] = useState(false);
   const list = useRef();
@@ -50,7 +51,7 @@ export function Logs({ query, search }) {
   return html`<section>
     <h1 class="hidden">Logs</h1>
     <div class="tools">
-      <input type="search" aria-label="Search lines" placeholder="text in the line" value=${given.grep} onInput=${search} />
+      <input type="search" aria-label="Search lines" placeholder="text in the line" value=${text} onInput=${search} />
       <input aria-label="Function" placeholder="function" value=${given.function} onInput=${(event) => search(event, "function")} />
       <input aria-label="Host" placeholder="host" value=${given.node} onInput=${(event) => search(event, "node")} />
       ${paused && html`<button onClick=${() => pause(false)}>Paused: resume</button>`}

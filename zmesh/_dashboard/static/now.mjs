@@ -4,7 +4,7 @@ import { useEffect } from "preact/hooks";
 import { report, useAnswer } from "zmesh/ask";
 import { ago, clock, count, duration, errorLine, large, percent, plural, size } from "zmesh/format";
 import { Lanes, mergeLanes } from "zmesh/lanes";
-import { Empty, Head, Notice, Place, Traceback, giveHues, html, hue, link, reasonOf } from "zmesh/parts";
+import { Empty, Gaps, Head, Notice, Place, Traceback, giveHues, html, hue, link, reasonOf, useKept } from "zmesh/parts";
 
 export const FIRST = `import zmesh
 
@@ -22,17 +22,18 @@ const Figure = ({ name, value, unit, note, bad }) => html`<div>
   <dd class="note ${bad === "note" ? "bad" : ""}" title=${note}>${note}</dd>
 </div>`;
 
-function Figures({ now }) {
+function Figures({ now, isStale }) {
   const { nodes, cpus, memory, tasks } = now;
   const lost = nodes.total - nodes.alive;
+  const trouble = isStale ? "not up to date" : lost ? `${count(lost)} lost` : now.silent.length ? "not all responding" : "";
   const left = tasks.queued + tasks.waiting + tasks.running;
   const newest = now.failures.length ? Math.max(...now.failures.map((row) => row.last_s)) : null;
   const rest = !left ? ["–", "nothing is queued"] : now.rest_s === null ? ["–", `${plural(left, "task")} left`] : null;
   return html`<dl class="figures" aria-label="Mesh overview">
     <${Figure} name="Hosts" value=${count(nodes.alive)} unit=${`of ${count(nodes.total)}`}
-      note=${lost ? `${count(lost)} lost` : "all responding"} bad=${lost ? "note" : ""} />
-    <${Figure} name="CPUs busy" value=${Number(cpus.busy.toFixed(cpus.total < 100 ? 1 : 0)).toLocaleString("en")}
-      unit=${`of ${cpus.total.toLocaleString("en")}`} note=${`${percent(cpus.total ? cpus.busy / cpus.total : 0)} reserved`} />
+      note=${trouble || "all responding"} bad=${trouble ? "note" : ""} />
+    <${Figure} name="CPUs reserved" value=${Number(cpus.busy.toFixed(cpus.total < 100 ? 1 : 0)).toLocaleString("en")}
+      unit=${`of ${cpus.total.toLocaleString("en")}`} note=${`${percent(cpus.total ? cpus.busy / cpus.total : 0)} of all`} />
     <${Figure} name="Memory" value=${percent(memory.total ? memory.used / memory.total : 0)}
       note=${`${size(memory.used)} of ${size(memory.total)}`} bad=${memory.used > 0.9 * memory.total ? "note" : ""} />
     <${Figure} name="Tasks per second" value=${tasks.per_s < 10 ? Number(tasks.per_s.toFixed(1)) : large(Math.round(tasks.per_s))}
@@ -44,12 +45,12 @@ function Figures({ now }) {
   </dl>`;
 }
 
-const NAMES = { copy: "transfers between hosts", starved: "idle with work queued", idle: "idle" };
+const NAMES = { waiting: "tasks waiting", copy: "transfers between hosts", starved: "idle with work queued", idle: "idle" };
 const nameOf = (part) => part.name ?? NAMES[part.kind] ?? part.kind;
 const fill = (part) => (part.kind === "function" ? { background: hue(part.name) } : {});
 
 const CORE = /^CPU [\d.]+$/; // the only thing that most calls need
-const isPlain = (wait) => CORE.test(wait.what);
+const isPlain = (wait) => wait.is_plain;
 
 // Why calls wait, in a few words: what is scarce, and which function has it.
 const phrase = ({ function: name, what, why, holder }) => {
@@ -71,10 +72,14 @@ function verdict({ spent, tasks, waits, silent }) {
   if (share("copy") >= 0.2) return [`${percent(share("copy"))} of the time is spent on transfers between hosts.`, `Most recently ${copy.why}.`];
   if (share("starved") >= (cause ? 0.05 : 0.25))
     return [`${percent(share("starved"))} of the cores are idle with work queued.`, cause && `${cause.function} ${phrase(cause)}.`];
+  const waiting = spent.parts.find((part) => part.kind === "waiting");
+  if (share("waiting") >= 0.2 && share("waiting") > share("function"))
+    return [`Running tasks wait ${percent(share("waiting"))} of the time, without using a CPU.`, `Most of all ${waiting.why.slice(0, 80)}.`];
   if (share("idle") > 0.5 && !tasks.queued && !silent.length) return "Most cores are idle: nothing is queued.";
-  if (!first) return "No function has run in the last minute.";
+  if (!first) return "No function has used a CPU in the last minute.";
   const most = `${percent(first.seconds / spent.core_s)} of the time with ${first.name.slice(0, 80)}.`;
-  return share("idle") > 0.2 ? `The cores were idle ${percent(share("idle"))} of the time, and busy ${most}` : `The cores are busy, ${most}`;
+  const unused = 1 - share("function");
+  return unused > 0.2 ? `The cores were idle ${percent(unused)} of the time, and busy ${most}` : `The cores are busy, ${most}`;
 }
 
 function Spent({ now }) {
@@ -141,24 +146,27 @@ const on = (names) => {
   return shown.length ? `on ${shown.slice(0, 6).join(", ")}${shown.length > 6 ? ` and ${shown.length - 6} more` : ""}` : "here";
 };
 
-export const Failure = ({ row, now, open }) => html`<details open=${open}>
-  <summary class="row">
-    <span class="number bad">${large(row.count)}</span>
-    <span>
-      <span class="name cut">${row.function}</span>
-      <span class="cut">${errorLine(row.error, row.error_type)}</span>
-      <span class="soft cut"><${Place} at=${row.at} /></span>
-    </span>
-    <span class="soft nowrap">${ago(row.last_s, now)}</span>
-  </summary>
-  <div class="more">
-    <p class="soft">
-      First ${clock(row.first_s)}, last ${clock(row.last_s)}, ${on(row.node_names)}.${" "}
-      <a href=${link("task", { id: row.task_id })}>Open one of them</a>
-    </p>
-    <${Traceback} text=${row.error} />
-  </div>
-</details>`;
+export function Failure({ row, now }) {
+  const [open, set] = useKept(`failure ${row.function} ${row.error_type} ${row.at}`, false);
+  return html`<details open=${open} onToggle=${(event) => set(event.target.open)}>
+    <summary class="row">
+      <span class="number bad">${large(row.count)}</span>
+      <span>
+        <span class="name cut">${row.function}</span>
+        <span class="cut">${errorLine(row.error, row.error_type)}</span>
+        <span class="soft cut"><${Place} at=${row.at} /></span>
+      </span>
+      <span class="soft nowrap">${ago(row.last_s, now)}</span>
+    </summary>
+    <div class="more">
+      <p class="soft">
+        First ${clock(row.first_s)}, last ${clock(row.last_s)}, ${on(row.node_names)}.${" "}
+        <a href=${link("task", { id: row.task_id })}>Open one of them</a>
+      </p>
+      <${Traceback} text=${row.error} />
+    </div>
+  </details>`;
+}
 
 const Failures = ({ now }) => html`<section>
   <${Head} title="Failures">
@@ -172,7 +180,7 @@ const Failures = ({ now }) => html`<section>
 </section>`;
 
 const Functions = ({ now }) => html`<section>
-  <${Head} title="Functions">${now.functions.length >= 50 && html`<span>the 50 that took the most time</span>`}<//>
+  <${Head} title="Functions">${now.functions.length >= 50 && html`<span>those with unfinished tasks, and those that took the most time</span>`}<//>
   <div class="scroll"><table class="fold">
     <thead><tr>
       <th>Function</th><th style=${{ width: "30%" }}>Done, running, queued</th>
@@ -214,9 +222,10 @@ export function Now() {
   return html`
     <h1 class="hidden">Mesh overview</h1>
     <${Notice} text=${error} />
-    <${Figures} now=${now} />
-    ${now.silent.length > 0 && html`<p class="late">${now.silent.slice(0, 5).join(" · ")}</p>`}
+    <${Figures} now=${now} isStale=${Boolean(error)} />
+    <${Gaps} of=${now} />
     ${!busy &&
+    now.missing.length === 0 &&
     html`<${Empty} title="Nothing has run here yet"
       text="Save this as first.py and run it with python first.py. This page shows its calls as they run." code=${FIRST} />`}
     ${busy && html`<${Spent} now=${now} />`}

@@ -26,7 +26,31 @@ export const link = (screen, parameters = {}) => {
   return `#/${screen}${set.length ? `?${new URLSearchParams(set)}` : ""}`;
 };
 
-const WORDS = { WAITING: "waiting for arguments" };
+// Like useState, but the value survives leaving the screen and reloading the page.
+export function useKept(key, initial) {
+  const read = () => {
+    try {
+      return JSON.parse(sessionStorage.getItem(key)) ?? initial;
+    } catch {
+      return initial; // storage is disabled
+    }
+  };
+  const [value, set] = useState(read);
+  const keep = (next) => {
+    set(next);
+    try {
+      sessionStorage.setItem(key, JSON.stringify(next));
+    } catch {
+      // storage is disabled or full
+    }
+  };
+  return [value, keep];
+}
+
+// The short form of an ID that the commands show and accept.
+export const shortId = (id) => (id.length > 32 ? `${id.slice(16, 22)}-${id.slice(32, 48).replace(/^0+(?=.)/, "")}` : id.slice(16, 22));
+
+const WORDS = { WAITING: "waiting for arguments", PENDING_CREATION: "starting" };
 export const State = ({ of }) =>
   html`<span class="state ${of.toLowerCase()}">${WORDS[of] ?? of.toLowerCase()}</span>`;
 
@@ -60,6 +84,13 @@ export const Empty = ({ title, text, code }) => html`<div class="empty">
 
 export const Notice = ({ text }) => text && html`<p class="notice" role="alert">${text}</p>`;
 
+// What an answer lacks: processes that have not responded, and hosts that have taken their records with them.
+export const Gaps = ({ of: { silent = [], missing = [] } }) => html`
+  ${silent.length > 0 && html`<p class="late">${silent.slice(0, 5).join(" · ")}</p>`}
+  ${missing.length > 0 &&
+  html`<p class="late">What ran on ${missing.slice(0, 5).join(", ")}${missing.length > 5 && ` and ${missing.length - 5} more`} is missing from the totals and lists, because its node has ended.</p>`}
+`;
+
 // A traceback, with library frames dimmed and the last line highlighted.
 export const Traceback = ({ text }) => {
   const lines = text.trimEnd().replace(/\x1b\[[\d;]*m/g, "").replace(/[^\P{Cc}\n\t]/gu, " ").split("\n");
@@ -75,10 +106,10 @@ ${lines.map((line, at) => {
 
 // Values from 0 to `most` as a line; the newest is at the right.
 export const Spark = ({ values, most = 1, label }) => {
-  if (!values?.length) return null;
+  if (!(values?.length > 1)) return null;
   const at = (value, index) => `${index},${(24 - (22 * Math.min(value, most)) / (most || 1)).toFixed(1)}`;
   const line = `M${values.map(at).join("L")}`;
-  const width = Math.max(1, values.length - 1);
+  const width = values.length - 1;
   return html`<svg class="spark" viewBox="0 0 ${width} 26" preserveAspectRatio="none" role="img" aria-label=${label}>
     <path class="under" d="${line}L${width},26L0,26Z" />
     <path d=${line} />

@@ -1,9 +1,9 @@
 // A flame graph of the workers' stacks, sampled at 100 Hz.
 
-import { useState } from "preact/hooks";
+import { useMemo, useState } from "preact/hooks";
 import { ask, useAnswer } from "zmesh/ask";
 import { duration, percent, plural } from "zmesh/format";
-import { Empty, Head, Notice, html } from "zmesh/parts";
+import { Empty, Head, Notice, html, useKept } from "zmesh/parts";
 
 const ROW = 22;
 
@@ -37,35 +37,37 @@ const flat = (node, from, whole, depth, found) => {
 
 export function Profile() {
   const [state, set] = useState({});
-  const [seconds, wait] = useState(5);
+  const [data, keep] = useKept("profile", null);
+  const root = useMemo(() => data && tree(data), [data]);
+  const [seconds, wait] = useKept("seconds of a profile", 5);
   const [focus, look] = useState(null);
   const { data: mesh } = useAnswer("hosts", {}, { seconds: 3 });
   const busy = mesh && mesh.rows.flatMap((host) => host.workers).filter((worker) => worker.task_id).length;
   const start = () => {
     set({ busy: true });
     look(null);
-    ask("profile", { seconds }).then((data) => set({ data, root: tree(data) }), (error) => set({ error: error.message }));
+    ask("profile", { seconds }).then((fresh) => (keep(fresh), set({})), (error) => set({ error: error.message }));
   };
-  const top = focus ?? state.root;
+  const top = focus ?? root;
   const bars = top ? flat({ children: new Map([[0, top]]) }, 0, top.seconds, 0, []) : [];
   const save = () => {
-    const file = URL.createObjectURL(new Blob([JSON.stringify(state.data)], { type: "application/json" }));
+    const file = URL.createObjectURL(new Blob([JSON.stringify(data)], { type: "application/json" }));
     Object.assign(document.createElement("a"), { href: file, download: "zmesh.speedscope.json" }).click();
   };
   return html`<section>
-    <${Head} title="Where the code spends its time"><span>${mesh && `${plural(busy, "worker")} ${busy === 1 ? "is" : "are"} busy`}</span><//>
+    <${Head} title="Where the code spends CPU time"><span>${mesh && `${plural(busy, "worker")} ${busy === 1 ? "is" : "are"} busy`}</span><//>
     <div class="tools">
       <button onClick=${start} disabled=${state.busy}>${state.busy ? `Sampling for ${seconds} s…` : "Sample stacks"}</button>
       <label>for <select value=${seconds} onChange=${(event) => wait(Number(event.target.value))}>${[2, 5, 15].map((one) => html`<option value=${one}>${one} s</option>`)}</select></label>
-      ${state.data && html`<button onClick=${save}>Save for speedscope</button>`} ${focus && html`<button onClick=${() => look(null)}>Show all</button>`}
+      ${data && html`<button onClick=${save}>Save for speedscope</button>`} ${focus && html`<button onClick=${() => look(null)}>Show all</button>`}
     </div>
     <${Notice} text=${state.error} />
-    ${state.root && state.root.seconds === 0 && html`<p class="calm">No worker was busy while sampling.</p>`}
-    ${!state.root && !state.busy && !state.error && html`<${Empty} title="No profile yet" text="Workers sample their own stacks 100 times per second, without a debugger or special privileges. To profile from a shell:" code="zmesh profile --seconds 5 -o profile.speedscope.json" />`}
+    ${root && root.seconds === 0 && html`<p class="calm">No task used a CPU while sampling. Stack, under Hosts, shows where one waits.</p>`}
+    ${!root && !state.busy && !state.error && html`<${Empty} title="No profile yet" text="Workers sample their own stacks 100 times per second, without a debugger or special privileges. To profile from a shell:" code="zmesh profile --seconds 5 -o profile.speedscope.json" />`}
     ${bars.length > 0 &&
     html`<div class="flame" style=${{ height: `${ROW * (1 + Math.max(...bars.map((bar) => bar[3])))}px` }}>
       ${bars.map(([node, left, width, depth]) => {
-        const text = `${node.name} ${node.where ?? ""} ${duration(node.seconds)}, ${percent(node.seconds / state.root.seconds)}`;
+        const text = `${node.name} ${node.where ?? ""} ${duration(node.seconds)}, ${percent(node.seconds / root.seconds)}`;
         const style = { left: `${100 * left}%`, width: `calc(${100 * width}% - 1px)`, top: `${depth * ROW}px`, background: `var(--f${depth % 2 ? 4 : 0})` };
         return html`<button title=${text} style=${style} onClick=${() => look(node)}>${width > 0.03 ? text : ""}</button>`;
       })}

@@ -2,11 +2,14 @@
 
 import { clockNow, report, useAnswer } from "zmesh/ask";
 import { ago, clock, count, duration, errorLine, plural } from "zmesh/format";
-import { Copy, Empty, Head, Notice, Place, State, Traceback, html, link, reasonOf } from "zmesh/parts";
+import { Copy, Empty, Gaps, Head, Notice, Place, State, Traceback, html, link, reasonOf } from "zmesh/parts";
+import { Stack } from "zmesh/hosts";
 import { LogLines } from "zmesh/logs";
 import { FIRST } from "zmesh/now";
 
 const STATES = ["", "FAILED", "RUNNING", "QUEUED", "WAITING", "FINISHED", "CANCELLED"];
+
+const ROWS_MAX = 2000;
 
 const runtime = (row, now) => (row.started_s === null ? "–" : duration((row.ended_s ?? now) - row.started_s));
 
@@ -15,14 +18,14 @@ const folded = (rows) => {
   const found = [];
   for (const row of rows) {
     const last = found.at(-1);
-    const same = last && !row.started_s && ["state", "function", "name", "waits_for"].every((key) => last[key] === row[key]);
+    const same = last && !row.started_s && ["state", "function", "name", "waits_for", "error"].every((key) => last[key] === row[key]);
     if (same) found[found.length - 1] = { ...last, count: last.count + row.count };
     else found.push(row);
   }
   return found;
 };
 
-export function Tasks({ query, go }) {
+export function Tasks({ query }) {
   const [state, name] = [query.get("state") ?? "", query.get("function") ?? ""];
   const given = { state, function: name, node: query.get("node") ?? "", limit: Number(query.get("limit")) || 100 };
   const { data, error } = useAnswer("tasks", given, { seconds: 2 });
@@ -37,6 +40,7 @@ export function Tasks({ query, go }) {
         ${STATES.map((one) => html`<a href=${at({ state: one })} aria-current=${one === state ? "true" : undefined}>${one ? one.toLowerCase() : "all"}</a>`)}
       </nav>
       <${Notice} text=${error} />
+      ${data && html`<${Gaps} of=${data} />`}
       ${data?.rows.length === 0 &&
       (state || name
         ? html`<p class="calm">No ${state ? `${state.toLowerCase()} ` : ""}tasks${name ? " of this function" : ""}.</p>`
@@ -60,7 +64,8 @@ export function Tasks({ query, go }) {
       </table></div>`}
       ${data?.more > 0 &&
       html`<p class="soft" style=${{ marginTop: "12px" }}>${plural(data.more, "more task")}.
-        ${!report && html` <a href=${at({ limit: Math.min(2000, 2 * given.limit) })} onClick=${go}>Show more</a>`}</p>`}
+        ${!report && given.limit < ROWS_MAX && html` <a href=${at({ limit: Math.min(ROWS_MAX, 2 * given.limit) })}>Show more</a>`}
+        ${given.limit >= ROWS_MAX && html` Choose a state or function, or use <code>zmesh tasks --limit</code>.`}</p>`}
     </section>
   `;
 }
@@ -81,12 +86,8 @@ const Steps = ({ task, now }) => {
   </ol>`;
 };
 
-const again = (task) => `import zmesh
-
-zmesh.init(local=True)  # in this process: print() and breakpoint() work
-from ${(task.made_at || "program.py").split("/").at(-1).replace(/\.py.*/, "")} import ${(task.function || "function").split(".")[0]}
-
-zmesh.get(${task.function || "function"}.remote(...))  # with the arguments of this call`;
+const POST_MORTEM = `ZMESH_POST_MORTEM=1 python your_program.py
+zmesh debug  # in another terminal`;
 
 const Printed = ({ id }) => {
   const { data } = useAnswer("logs", { task: id, tail: 100 }, { seconds: 2 });
@@ -110,17 +111,17 @@ export function Task({ query }) {
       </div>
       <${Notice} text=${error} />
       ${task.why?.length > 0 &&
-      html`<ol class="verdict">${task.why.map((sentence) => html`<li>${sentence}</li>`)}</ol>`}
+      html`<${Copy} text=${task.why.join("\n")} />`}
       <${Steps} task=${task} now=${now} />
     </section>
     ${task.error &&
     html`<section><${Head} title="Error" /><${Traceback} text=${task.error} /></section>`}
     <dl class="facts">
-      ${other("Awaited by", task.next?.length > 0 && task.next.map((one) => html`<a class="mono" href=${link("task", { id: one.task_id })}>${one.function}</a>${one.count > 1 && html` <span class="soft">× ${count(one.count)}</span>`} `))}
+      ${other(task.state === "FAILED" ? "Failed because of it" : "Awaited by", task.next?.length > 0 && task.next.map((one) => html`<a class="mono" href=${link("task", { id: one.task_id })}>${one.function}</a>${one.count > 1 && html` <span class="soft">× ${count(one.count)}</span>`} `))}
       ${other("Called with", task.arguments && html`<code>${task.arguments}</code>`)}
       ${other("Host", task.pid > 0 && `${task.node_name || "this host"}, pid ${task.pid}`)} ${other("Submitted at", task.made_at && html`<code><${Place} at=${task.made_at} /></code>`)}
       ${other("Attempt", task.attempt + 1)} ${other("Task", html`<code>${task.task_id}</code>`)}
-      ${other("Actor", task.actor_id && html`<code>${task.actor_id}</code>`)}
+      ${other("Actor", task.actor_id && html`<a class="mono" href=${link("actors", { id: task.actor_id })}>${task.actor_id}</a>`)}
       ${other("Submitted by", task.parent_id && html`<a class="mono" href=${link("task", { id: task.parent_id })}>${task.parent_id.slice(0, 12)}…</a>`)}
     </dl>
     ${task.attempts?.length > 1 &&
@@ -134,9 +135,12 @@ export function Task({ query }) {
       </table></div>
     </section>`}
     <${Printed} id=${id} />
-    <section>
-      <${Head} title="Run it locally"><span>in one process, with a debugger</span><//>
-      <${Copy} text=${again(task)} />
-    </section>
+    ${task.state === "RUNNING" && task.pid > 0 && !report && html`<section><${Stack} worker=${task} /></section>`}
+    ${task.state === "FAILED" &&
+    task.started_s !== null &&
+    html`<section>
+      <${Head} title="Debug it"><span>a task that raises then waits in the debugger, with its variables</span><//>
+      <${Copy} text=${POST_MORTEM} />
+    </section>`}
   `;
 }

@@ -23,6 +23,7 @@ from zmesh._runtime.reactor.warning_routes import log_here
 from zmesh._runtime.session.session import Session, unset_current
 from zmesh._runtime.values import change_detection
 from zmesh._wire.messages import Goodbye
+from zmesh._wire.messages.monitoring import Keep
 from zmesh.exceptions import MeshError, NotRunningError
 
 if TYPE_CHECKING:
@@ -50,17 +51,6 @@ def _take_counts() -> list[list[Any]]:
     """Return the final counts of this driver's metrics, which the node keeps after the driver exits."""
     series = sys.modules.get("zmesh._runtime.monitoring.series")
     return [] if series is None else series.take_counts()
-
-
-def _warn_of_unreported_counts() -> None:
-    """Name the counts that a remote client takes with it. Its node, which would keep them, stops too."""
-    series = sys.modules.get("zmesh._runtime.monitoring.series")
-    if series is not None and (names := series.unreported_counts()):
-        warn(
-            "connect.lost_metrics",
-            "this program is a remote client, so what it has recorded since the last scrape is lost: "
-            f"{', '.join(names)}. Record these metrics in a task or actor, or run the program on a member of the mesh",
-        )
 
 
 def _open_store(link: NodeLink) -> "Store":
@@ -183,8 +173,6 @@ class DriverSession(Session):
             else:
                 end_work(self)
             self._files.differences.finish()
-            if self._kind == "driver" and self._node is not None and self.information.get("relay"):
-                _warn_of_unreported_counts()
         finally:
             self._files.close()
             self._disconnect()
@@ -194,9 +182,12 @@ class DriverSession(Session):
             )
 
     def _disconnect(self) -> None:
-        node_survives = self._kind == "driver" and self._node is None
+        mesh_survives = self._kind == "driver" and (self._node is None or self.information.get("relay"))
         with self.reactor.lock:
-            self.core.effects.append(fx.Send(self.core.node, Goodbye(_take_counts() if node_survives else [])))
+            self.core.monitoring.failures.send(monotonic())
+            if mesh_survives and (counts := _take_counts()):
+                self.core.effects.append(fx.Send(self.core.node, Keep(counts)))
+            self.core.effects.append(fx.Send(self.core.node, Goodbye()))
             self.reactor.pump(monotonic())
         self.close()
         if self._pidfd is not None:

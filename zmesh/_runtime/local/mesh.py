@@ -168,6 +168,7 @@ class LocalMesh:
                 label=lambda slot: self._boxes.label(slot).function,
                 clock=WallClock(),
                 recorded=lambda *query: recordings.query(*query),
+                keep=lambda rows, now: recordings.keep(rows, now),
             ),
         )
         recordings = Recordings(NODE, self._boxes, lambda: list(self.node.matchmaking.workers.values()))

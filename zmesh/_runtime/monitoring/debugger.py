@@ -1,18 +1,22 @@
-"""Makes `breakpoint()` in a task wait for `zmesh debug`, which can control the task's pdb session from any host.
+"""Makes `breakpoint()` or an exception in a task wait for `zmesh debug`, which controls its pdb from any host.
 
 Input and output are carried by monitoring queries, so no port is opened. Only the task's thread is paused, and its
 process keeps handling messages.
 """
 
+import contextlib
 import os
 import sys
 import threading
+import traceback
 from collections import deque
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
+from zmesh._base.user_modules import is_zmesh_module
 from zmesh._core.tasks.execution import Running
+from zmesh._options.variables import POST_MORTEM
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.rows import DebugSession, DebugState, ProcessIdentity, Row
 
@@ -116,10 +120,33 @@ class Debugger:
         """Pause the caller of `breakpoint()` at its next line, and wait for input. May be called from any thread."""
         if os.environ.get("PYTHONBREAKPOINT"):  # the user has chosen another debugger, or none
             return sys.__breakpointhook__(*args, **kwargs)
+        frame = sys._getframe(1)
+        debugger, _ = self._begin(f"{frame.f_code.co_filename}:{frame.f_lineno}", "waits")
+        debugger.set_trace(frame)
+        return None
+
+    def after_failure(self, error: BaseException) -> None:
+        """If the program has asked for it, wait for input at the place of a task's exception."""
+        entry = error.__traceback__
+        if entry is None or not any(os.environ.get(name) == "1" for name in POST_MORTEM):
+            return
+        while entry.tb_next is not None and is_zmesh_module(entry.tb_frame.f_globals.get("__name__", "")):
+            entry = entry.tb_next
+        *_, (frame, line) = traceback.walk_tb(entry)
+        debugger, session = self._begin(f"{frame.f_code.co_filename}:{line}", f"has raised {type(error).__name__}")
+        session.write("".join(traceback.format_exception(type(error), error, entry)))
+        debugger.reset()
+        try:
+            with contextlib.suppress(SystemExit):  # since Python 3.14, `q` raises that
+                debugger.interaction(None, entry)
+        finally:
+            sys.settrace(None)
+            session.resume(stops_again=False)
+
+    def _begin(self, location: str, event: str) -> tuple[Any, _Session]:
+        """Announce a new session, and return it with its pdb."""
         import pdb
 
-        frame = sys._getframe(1)
-        location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         running = self._running()
         session = _Session("a thread" if running is None else running.spec.name, location)
         self._last_number += 1
@@ -139,10 +166,10 @@ class Debugger:
                 super().set_quit()
                 session.resume(stops_again=False)
 
-        print(f"{session.function} waits at {location}: `zmesh debug` opens its debugger", file=sys.stderr, flush=True)
+        notice = f"{session.function} {event} at {location}: `zmesh debug` opens its debugger"
+        print(notice, file=sys.stderr, flush=True)
         stream: Any = session
-        Debug(stdin=stream, stdout=stream, nosigint=True, readrc=False).set_trace(frame)
-        return None
+        return Debug(stdin=stream, stdout=stream, nosigint=True, readrc=False), session
 
     def handle_query(self, filters: dict[str, Any]) -> list[Row]:
         """Pass a query's input to pdb, and return a row for each open debugging session.

@@ -1,4 +1,4 @@
-"""A sampling profiler. A thread in the worker reads all stacks at 100 Hz, without ptrace or root access."""
+"""A sampling profiler. A thread in the worker reads the stacks of those that use the CPU, at 100 Hz."""
 
 import os
 import sys
@@ -8,7 +8,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from zmesh import exceptions
+from zmesh import _system, exceptions
+from zmesh._base.own_work import OWN
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
@@ -46,20 +47,41 @@ class Profiler:
         thread.start()
 
     def _sample(self, filters: dict[str, Any], then: Callable[[list[Row]], None]) -> None:
-        own_thread, stacks = threading.get_ident(), dict[str, int]()
-        function, job = filters.get("function", ""), bytes(16)
+        seconds: dict[str, float] = {}  # by stack
+        function, job, clocks = filters.get("function", ""), bytes(16), _Clocks()
         deadline = time.monotonic() + min(float(filters.get("seconds", 1.0)), SECONDS_MAX)
         while time.monotonic() < deadline:
-            running = self._running()
-            if running is not None and function in ("", running.spec.name):
+            running, used_s = self._running(), clocks.advance()
+            if running is not None and function in ("", running.spec.name) and OWN not in running.spec.options:
                 job = running.spec.job
                 for thread, frame in sys._current_frames().items():
-                    stack = _stack(frame) if thread != own_thread else ""
-                    if stack and (stack in stacks or len(stacks) < STACKS_MAX):
-                        stacks[stack] = stacks.get(stack, 0) + 1
+                    stack = _stack(frame) if used_s.get(thread) else ""
+                    if stack and (stack in seconds or len(seconds) < STACKS_MAX):
+                        seconds[stack] = seconds.get(stack, 0.0) + used_s[thread]
             time.sleep(SAMPLE_INTERVAL_S)
+        counts = {stack: count for stack, total in seconds.items() if (count := round(total / SAMPLE_INTERVAL_S))}
         with self._reactor.turn():
-            then([StackSamples(ProcessIdentity(self._peer[:NODE_ID_BYTES], os.getpid(), self._peer, job), stacks)])
+            then([StackSamples(ProcessIdentity(self._peer[:NODE_ID_BYTES], os.getpid(), self._peer, job), counts)])
+
+
+class _Clocks:
+    """The CPU clocks of this process's other threads."""
+
+    def __init__(self) -> None:
+        self._last_s: dict[int, float] = {}
+
+    def advance(self) -> dict[int, float]:
+        """Return the CPU time of each thread since the last call. Where that is unknown, it counts as busy."""
+        used_s = {}
+        for thread in threading.enumerate():
+            if thread is not threading.current_thread() and thread.ident and thread.native_id:
+                now_s = _system.thread_cpu_seconds(thread.native_id)
+                if now_s is None:
+                    used_s[thread.ident] = SAMPLE_INTERVAL_S
+                else:
+                    used_s[thread.ident] = now_s - self._last_s.get(thread.native_id, now_s)
+                    self._last_s[thread.native_id] = now_s
+        return used_s
 
 
 def _stack(frame: FrameType | None) -> str:

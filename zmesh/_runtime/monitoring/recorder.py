@@ -39,14 +39,17 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
+from zmesh._base.own_work import OWN
+from zmesh._core.monitoring.own_failures import IS_EXIT
 from zmesh._core.tasks.execution import Running
+from zmesh._runtime.monitoring.cpu_times import cpu_s_of, own_cpu_s
 from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, LOST, RETRYABLE
 from zmesh._wire.messages import FAILED as RAISED
 from zmesh._wire.rows import FunctionStats, MetricSample, run_at
 from zmesh._wire.runs import CANCELLED as CANCELLED_RUN
-from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES
+from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES, cpu_permille
 from zmesh._wire.series import SERIES_BYTES, TABLE_BYTES, read_series
 
 SHORT_S = 0.001  # consecutive runs of one function are recorded as one entry if each is shorter than this
@@ -65,7 +68,8 @@ TEXTS_BYTES, TEXT_BYTES_MAX = 64 * 1024, 4000
 _HEAD_BYTES = 256
 # The indexes of the header's 8-byte cells. They count the run entries written, the entries already added to the
 # counters, the updates of the counters (a sequence lock), the function names, and the bytes of tracebacks written.
-_WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS = range(5)
+# _CPU is the process's CPU time up to the newest entry.
+_WRITTEN, _COUNTED, _CHANGES, _NAMES, _TEXTS, _CPU = range(6)
 # Byte offsets in the header. The job ID is at _JOB. The owner and sequence number of the actor's creation task are at
 # _ACTOR. The 13 histogram buckets start at _HISTOGRAM.
 _JOB, _ACTOR, _HISTOGRAM = 48, 64, 96
@@ -137,12 +141,17 @@ class Recorder:
         self._functions: dict[str, int] = {}
         # Indexes of failure entries, by (function, exception class, line), oldest first.
         self._failures: dict[tuple[int, str, str], int] = {}
+        self._times[_CPU] = own_cpu_s()
         self.record = self._create_record_function()
 
     @property
     def series(self) -> memoryview:
         """The memory for user-defined metrics."""
         return memoryview(self._memory)[_SERIES_AT : _SERIES_AT + TABLE_BYTES]
+
+    def unrecorded_cpu_s(self) -> float:
+        """Return the CPU time of the calls that are running."""
+        return max(0.0, cpu_s_of(os.getpid()) - self._times[_CPU])
 
     def set_job(self, job: PeerID) -> None:
         """Record the job that this worker belongs to."""
@@ -161,7 +170,7 @@ class Recorder:
         attributes.
         """
         memory, numbers, times = self._memory, self._numbers, self._times
-        functions, pack = self._functions, RUN.pack_into
+        functions, pack, cpus = self._functions, RUN.pack_into, os.cpu_count() or 1
         # The task spec of the newest ring buffer entry, or None if no more runs can be merged into that entry.
         merging: Any = None
         # The task spec of the newest ring buffer entry. `streak` counts the consecutive earlier entries with the same
@@ -185,9 +194,20 @@ class Recorder:
                 return
             if status == LOST:  # an argument could not be fetched, so the task never started
                 return
+            if OWN in spec.options:
+                return
+            recorded_s = times[_CPU]
             if merging is not None:
                 add(function, FINISHED, count, busy, written)
+                recorded_s += busy
+            if took < SHORT_S:  # measuring would slow it down
+                times[_CPU], cpu = recorded_s + took, 1000
+            else:
+                times[_CPU] = used_s = own_cpu_s()
+                cpu = cpu_permille(min(used_s - recorded_s, cpus * took), took)
             outcome = _UNSUCCESSFUL.get(status, FINISHED)
+            if status == ERROR and value[2].get(IS_EXIT):
+                outcome = FINISHED
             function = functions.get(spec.name, -1)
             if "actor" in spec.options:  # the run of an actor's constructor
                 function = self._new_function(f"{spec.name}.__init__")
@@ -197,7 +217,7 @@ class Recorder:
             at = _RUNS_AT + written % RUNS_MAX * RUN_BYTES
             attempt = min(running.attempt, 0xFFFF)
             owner, is_task = running.victim, "method" not in spec.options and "actor" not in spec.options
-            pack(memory, at, owner, running.seq, started, now, took, 1, text, function, attempt, outcome, is_task, 0)
+            pack(memory, at, owner, running.seq, started, now, took, 1, text, function, attempt, outcome, is_task, cpu)
             written += 1
             numbers[_WRITTEN] = written
             streak = streak + 1 if spec is previous else 0
@@ -327,6 +347,11 @@ class Recording:
 
     def _cell(self, number: int) -> int:
         return int.from_bytes(self._read(number * 8, 8), "little")
+
+    @property
+    def cpu_s(self) -> float:
+        """The worker's CPU time up to its last run."""
+        return float(struct.unpack("=d", self._read(_CPU * 8, 8))[0])
 
     @property
     def job(self) -> PeerID:

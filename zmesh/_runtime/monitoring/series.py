@@ -9,7 +9,6 @@ from zmesh._wire.series import TABLE_BYTES, SeriesTable, read_series
 _table: SeriesTable | None = None
 _memory: Any = b""
 _pid = 0
-_reported: list[MetricSample] = []  # the samples that `rows` last returned
 
 
 def use(memory: Any) -> None:
@@ -31,16 +30,7 @@ def of_process() -> SeriesTable:
 
 def rows() -> list[list[Any]]:
     """Return this process's metrics as rows in wire form, with monotonic timestamps."""
-    global _reported
-    _reported = _samples()
-    return [list(sample.pack()) for sample in _reported]
-
-
-def unreported_counts() -> list[str]:
-    """Return the names of the counters and histograms that have changed since `rows` was last called."""
-    reported = {repr(row) for row in _reported}
-    changed = [row for row in _samples() if row.metric_type != "gauge" and row.value and repr(row) not in reported]
-    return sorted({row.name for row in changed})
+    return [list(sample.pack()) for sample in _samples()]
 
 
 def _samples() -> list[MetricSample]:

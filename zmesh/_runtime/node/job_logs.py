@@ -3,7 +3,7 @@
 The files have no names, so they vanish with the node. Readers want the last lines, so each record also ends with its
 length, and a file is read backwards:
 
-    length, time, pid, stream, length of the function's name | name | text | length
+    length, time, pid, stream, task, actor, length of the function's name | name | text | length
 """
 
 import contextlib
@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
-from zmesh._core.output.lines import Text
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.monitoring import Query
 from zmesh._wire.rows import LogChunk, ProcessIdentity
@@ -23,7 +22,8 @@ FILE_BYTES_MAX = 4 << 20  # a job's log is rotated at this size, and only its tw
 JOBS_MAX = 32  # output is kept for at most this many jobs
 SCAN_BYTES = 1 << 20  # maximum number of bytes that one query reads; reading blocks the node's event loop
 TEXT_BYTES_MAX = 64 * 1024
-_HEADER = struct.Struct("=IdIBB")
+Lines = tuple[str, bytes, bytes]  # (function, text, ID of the task or call)
+_HEADER = struct.Struct("=IdIB24s24sB")
 _LENGTH = struct.Struct("=I")
 
 
@@ -33,6 +33,8 @@ class _Record:
     time: float  # when the output was stored, in monotonic seconds
     pid: int
     stream: int
+    task: bytes
+    actor: bytes  # the ID of its creation task
     function: str
     text: bytes
 
@@ -64,9 +66,10 @@ class _File:
                 if length > len(data):
                     break
                 record = data[len(data) - length :]
-                _, time, pid, stream, name_length = _HEADER.unpack_from(record)
+                _, time, pid, stream, task, actor, name_length = _HEADER.unpack_from(record)
                 name = record[_HEADER.size : _HEADER.size + name_length].decode(errors="replace")
-                yield _Record(length, time, pid, stream, name, record[_HEADER.size + name_length : -_LENGTH.size])
+                text = record[_HEADER.size + name_length : -_LENGTH.size]
+                yield _Record(length, time, pid, stream, task, actor, name, text)
                 data = data[: len(data) - length]
             if start + len(data) == end:  # no complete record was found, so the file is corrupt
                 return
@@ -88,16 +91,16 @@ class JobLogs:
         self._jobs: dict[PeerID, list[_File]] = {}  # each job's log files, oldest first; the jobs are in LRU order
         self._last = 0.0
 
-    def add(self, job: PeerID, pid: int, stream: int, texts: list[Text], now: float) -> None:
+    def add(self, job: PeerID, pid: int, actor: bytes, stream: int, texts: list[Lines], now: float) -> None:
         """Store lines that a worker has printed to stdout or stderr. They are lost if they cannot be written."""
         # Keep timestamps strictly increasing, so that readers can use them as pagination cursors.
         self._last = now = max(now, self._last + 1e-6)
         with contextlib.suppress(OSError):
             file = self._current_file(job)
-            for name, text in texts:
+            for name, text, task in texts:
                 encoded_name, tail = name.encode(errors="replace")[:255], text[-TEXT_BYTES_MAX:]
                 length = _HEADER.size + len(encoded_name) + len(tail) + _LENGTH.size
-                header = _HEADER.pack(length, now, pid, stream, len(encoded_name))
+                header = _HEADER.pack(length, now, pid, stream, task, actor, len(encoded_name))
                 file.add(header + encoded_name + tail + _LENGTH.pack(length))
 
     def _current_file(self, job: PeerID) -> _File:
@@ -126,7 +129,7 @@ class JobLogs:
         rows: list[LogChunk] = []
         filters, scanned = query.filters, 0
         pid, function, before = filters.get("pid", 0), filters.get("function", ""), filters.get("before", 0.0)
-        wanted = filters.get("job")
+        wanted, task = filters.get("job"), filters.get("task")
         for job in [wanted] if isinstance(wanted, bytes) else list(self._jobs):
             records = (record for file in reversed(self._jobs.get(job, ())) for record in file.records())
             for record in records:
@@ -137,6 +140,7 @@ class JobLogs:
                 if (
                     (before and time >= before)
                     or (pid and record.pid != pid)
+                    or (task and task not in (record.task, record.actor))
                     or not matches_function(record.function, function)
                 ):
                     continue

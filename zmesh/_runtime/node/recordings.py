@@ -13,14 +13,15 @@ from typing import Any
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.monitoring.rows import merge, pick
-from zmesh._core.output.lines import Text
 from zmesh._core.records import Executing
 from zmesh._core.scheduling.workers import SERVING, Worker
 from zmesh._runtime.host.capacity import memory_bytes
 from zmesh._runtime.host.processes import command_of
+from zmesh._runtime.monitoring.cpu_times import cpu_s_of
 from zmesh._runtime.monitoring.recorder import TEXT_BYTES_MAX, Failure, Recording
 from zmesh._runtime.node.history import SAMPLE_INTERVAL_S, History
-from zmesh._runtime.node.job_logs import JobLogs
+from zmesh._runtime.node.job_logs import JobLogs, Lines
+from zmesh._runtime.node.kept_rows import KeptRows
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._wire.ids import NodeID, PeerID, actor_id
 from zmesh._wire.messages.monitoring import Query
@@ -51,6 +52,7 @@ from zmesh._wire.runs import (
     RUN,
     RUN_BYTES,
     RUNS,
+    cpu_permille,
     error_parts,
     matches_function,
 )
@@ -61,6 +63,7 @@ from zmesh._wire.series import NODE_SERIES_MAX
 ENDED_MAX = 64
 ERRORS_MAX = 200  # maximum number of tracebacks per worker in a query reply
 PAST_FAILURES_MAX = 1000  # maximum number of distinct failures kept from workers whose task history was evicted
+MEASURED_S = 0.5  # a task that has run for a shorter time counts as busy, since measuring takes a while
 HISTORY_MAX = 120  # maximum number of host load samples in a query reply
 _OUTCOMES_BY_STATE = {
     "FINISHED": bytes([FINISHED]),
@@ -75,6 +78,7 @@ _OUTCOMES_BY_STATE = {
 # Stands in for the function index of a running or interrupted task. A worker records a run only when it ends, so the
 # node builds the entry for such a task from the worker's shared-memory status record.
 _UNRECORDED_FUNCTION = 0xFFFF
+_TASK_ID_BYTES = 24
 # Maps the reason for killing a worker to the name of the exception that `get` raises.
 _ERRORS = {"oom": "OutOfMemoryError", "timeout": "TaskTimeoutError"}
 # Reasons for killing a worker that do not count as failures: its task was cancelled, its placement group was removed,
@@ -126,6 +130,7 @@ class Recordings:
         # Counters and failures of the workers evicted from `_ended`. Their timestamps are monotonic.
         self._past: list[Row] = []
         self._past_metrics: list[Row] = []  # metrics of workers evicted from `_ended`, and of drivers that have exited
+        self._kept = KeptRows()
         self.deaths: dict[str, int] = {}  # numbers of workers that died during a task, by reason
 
     # Inputs.
@@ -140,7 +145,8 @@ class Recordings:
         """
         record = self._record_of(worker)
         box = self._boxes.read(worker.slot)
-        if box is not None and not box.finished:
+        is_stopped_actor = reason in _INTENDED_KILLS and record.recording.actor
+        if box is not None and not (box.finished or is_stopped_actor or self._is_own_work(worker)):
             # Do not count an actor's lifetime as run time, because its method calls are timed separately.
             since = now if record.recording.actor else box.start_s
             outcome = CANCELLED if reason in _INTENDED_KILLS else DIED
@@ -160,14 +166,18 @@ class Recordings:
         if len(self._ended) > ENDED_MAX:
             self._evict(self._ended.popleft())
 
-    def printed(self, worker: Worker, stream: int, texts: list[Text], now: float) -> None:
+    def printed(self, worker: Worker, stream: int, texts: list[Lines], now: float) -> None:
         """Store lines that a worker has printed to stdout (1) or stderr (2)."""
         if self._logs is not None and worker.job:
-            self._logs.add(worker.job, worker.pid, stream, texts, now)
+            actor = _actor(self._boxes.recorders.reader(worker.slot))
+            self._logs.add(worker.job, worker.pid, actor[:_TASK_ID_BYTES], stream, texts, now)
 
-    def keep_metrics(self, rows: list[Any]) -> None:
-        """Keep the metrics of a process that has exited. `rows` contains packed rows with monotonic timestamps."""
-        self._keep_samples(unpack_rows(rows))
+    def keep(self, packed: list[Any], now: float) -> None:
+        """Keep the rows of a Keep message."""
+        rows = unpack_rows(packed)
+        self._keep_samples(of_type(MetricSample, rows))
+        if totals := self._kept.add(rows, self._node, now):
+            self._past, _ = merge([*self._past, *totals], PAST_FAILURES_MAX)
 
     def _keep_samples(self, rows: Sequence[Row]) -> None:
         if rows:
@@ -200,8 +210,7 @@ class Recordings:
         Args:
             clock: The offset from this host's monotonic time to the requester's clock.
         """
-        rows: list[Row] = []
-        more = 0
+        rows, more = self._kept.query(query, clock)
         workers = self._workers()
         records = [*self._ended, *map(self._record_of, workers)]
         if FunctionStats.KIND in query.what:
@@ -243,7 +252,9 @@ class Recordings:
             # Skip the process that owns detached actors: it is forked from the node, so it has the same command line.
             if command != node_command:
                 started_at = max(0.0, _system.started_at(pid) + clock)
-                rows.append(DriverInfo(ProcessIdentity(self._node, pid, peer, peer), command, started_at))
+                job = _system.initial_environment(pid).get(b"ZMESH_JOB", b"").decode(errors="replace")
+                process = ProcessIdentity(self._node, pid, peer, peer)
+                rows.append(DriverInfo(process, command, started_at, job, os.uname().nodename))
         return rows
 
     def _identity(self, worker: Worker) -> ProcessIdentity:
@@ -256,10 +267,13 @@ class Recordings:
         """Return the name of a worker's current or most recent function."""
         return self._boxes.label(worker.slot).function
 
+    def _is_own_work(self, worker: Worker) -> bool:
+        return self._boxes.label(worker.slot).is_own_work
+
     def _current_task(self, worker: Worker) -> Executing | None:
-        """Return the task that a worker is running, or None if the worker is idle or hosts an actor."""
+        """Return the user's task that a worker is running, or None if there is none or the worker hosts an actor."""
         box = self._boxes.read(worker.slot)
-        if box is None or box.finished or worker.state == SERVING:
+        if box is None or box.finished or worker.state == SERVING or self._is_own_work(worker):
             return None
         return Executing(box.owner, box.seq, box.attempt, box.job, start_s=box.start_s)
 
@@ -319,7 +333,11 @@ class Recordings:
             if record.interrupted is not None and record.interrupted.ended_at > query.since - clock:
                 data += RUN.pack(*record.interrupted)
             if worker is not None and (running := self._current_task(worker)) is not None:
-                data += RUN.pack(*self._run(running, now, RUNS))
+                run = self._run(running, now, RUNS)
+                if run.busy_s > MEASURED_S:
+                    cpu_s = cpu_s_of(worker.pid) - record.recording.cpu_s
+                    run = run._replace(cpu_permille=cpu_permille(cpu_s, run.busy_s))
+                data += RUN.pack(*run)
                 names[_UNRECORDED_FUNCTION] = self._function_of(worker)
             data, omitted = _select_runs(data, names, query)
             more += omitted
@@ -346,7 +364,8 @@ class Recordings:
 
     def _host(self, history: History, workers: list[Worker], clock: float, now: float) -> dict[str, Any]:
         """Return the statistics of this host."""
-        is_busy = any(self._current_task(worker) is not None or worker.state == SERVING for worker in workers)
+        serving = (worker for worker in workers if worker.state == SERVING and not self._is_own_work(worker))
+        is_busy = any(map(self._current_task, workers)) or any(serving)
         ends = [record.recording.last_s for record in [*self._ended, *map(self._record_of, workers)]]
         step_s = SAMPLE_INTERVAL_S
         return {
@@ -362,12 +381,12 @@ class Recordings:
 
     def _worker(self, worker: Worker, clock: float) -> WorkerInfo:
         box = self._boxes.read(worker.slot)
-        is_busy = box is not None and not box.finished
+        is_busy = box is not None and not box.finished and not self._is_own_work(worker)
         task: tuple[PeerID, int] | tuple[()] = (box.owner, box.seq) if box is not None and is_busy else ()
         since = clock + (box.start_s if box is not None and is_busy else worker.idle_s or worker.attached_s)
         state = worker.state if worker.allocation is None or not worker.allocation.blocked else "blocked"
         private_bytes = _system.anonymous_bytes(worker.pid)
-        function = self._function_of(worker)
+        function = "" if self._is_own_work(worker) else self._function_of(worker)
         return WorkerInfo(self._identity(worker), state, function, task, max(0.0, since), private_bytes)
 
 

@@ -36,8 +36,8 @@ class StackReader:
 
     def _read(self, pid: int, callback: Callable[[list[Any]], None]) -> None:
         rows = [
-            StackDump(self._node, process_pid, description, stacks.read(self._run_dir, process_pid))
-            for process_pid, description in stacks.processes_of(os.getpid())
-            if pid in (0, process_pid)
+            StackDump(self._node, process_pid, role, text)
+            for process_pid, role in stacks.processes_of(os.getpid())
+            if pid in (0, process_pid) and (text := stacks.read(self._run_dir, process_pid, role))
         ]
         self._mail.put(lambda: callback(pack_rows(rows)))

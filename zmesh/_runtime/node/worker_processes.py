@@ -73,7 +73,7 @@ class WorkerProcesses:
         self.recordings = recordings
         self._slots: dict[PeerID, int] = {}
         self._oom_kills = _system.oom_kills()
-        self._outputs = Outputs(poller, timers, self._function, self._on_output, effects)
+        self._outputs = Outputs(poller, timers, self._running, self._on_output, effects)
         self._templates = Templates(forks, timers, poller, self._on_reports, libraries, core.clients.alive)
         self._templates.prepare_for_all(preload)
         self.agents = Agents(
@@ -162,14 +162,19 @@ class WorkerProcesses:
 
     # Output and exits.
 
-    def _function(self, peer: PeerID) -> str:
-        """Return the name of the function that a worker is running, or ran most recently."""
-        return self._boxes.label(self._slots[peer]).function
+    def _running(self, peer: PeerID) -> tuple[str, bytes]:
+        """Return the name of the function that a worker is running or ran last, and the ID of that task or call."""
+        box, task = self._boxes.read(self._slots[peer]), b""
+        if box is not None:
+            owner, seq = (box.caller, box.call) if box.call else (box.owner, box.seq)
+            task = owner + seq.to_bytes(8, "big")
+        return self._boxes.label(self._slots[peer]).function, task
 
-    def _on_output(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
+    def _on_output(self, peer: PeerID, stream: int, texts: list[Text], tasks: list[bytes]) -> bool:
         """Store lines that a worker has printed, and send them to its driver."""
         worker = self._core.matchmaking.workers.get(peer)
-        lines = [(name, text) for name, text in texts if name != RECORD]  # records have not passed the filters yet
+        # Records have not passed the program's filters yet.
+        lines = [(name, text, task) for (name, text), task in zip(texts, tasks, strict=True) if name != RECORD]
         if worker is not None and worker.job and lines:
             self.recordings.printed(worker, stream, lines, monotonic())
         return self._core.outputs.wrote(peer, stream, texts)
@@ -219,7 +224,8 @@ class WorkerProcesses:
         self._memory_timer = self._timers.set(now + wait_s, self._check_memory) if is_needed else 0
 
     def _usage(self, pid: int, slot: int) -> tuple[int, str, bool]:
-        return _system.anonymous_bytes(pid), *self._boxes.label(slot)
+        label = self._boxes.label(slot)
+        return _system.anonymous_bytes(pid), label.function, label.is_retryable
 
     def _check_descriptors(self) -> str:
         """Tell the scheduler whether descriptors are scarce. Return an error message if so, and "" otherwise."""

@@ -52,8 +52,8 @@ class Outputs:
     Args:
         poller: The poller of the node's event loop.
         timers: the timers of the node.
-        function: returns the name of the function that a worker is running, or ran most recently.
-        send: Sends lines to the driver. Returns whether a ReadOutput effect will acknowledge them.
+        running: returns the name of the function that a worker is running or ran last, and the ID of that task.
+        send: Sends lines to the driver, given the task of each. Returns whether a ReadOutput effect will follow.
         effects: The node's effect queue, to which replies to flush requests are appended.
     """
 
@@ -61,13 +61,13 @@ class Outputs:
         self,
         poller: Poller,
         timers: Timers,
-        function: Callable[[PeerID], str],
-        send: Callable[[PeerID, int, list[Text]], bool],
+        running: Callable[[PeerID], tuple[str, bytes]],
+        send: Callable[[PeerID, int, list[Text], list[bytes]], bool],
         effects: list[fx.Effect],
     ) -> None:
         self._poller = poller
         self._timers = timers
-        self._function = function
+        self._running = running
         self._send = send
         self._effects = effects
         self._streams: dict[PeerID, list[_Stream]] = {}
@@ -95,7 +95,7 @@ class Outputs:
         The name must be looked up before reading. Looked up afterwards, it could belong to a function that started
         after the text was written. See LogStream.feed.
         """
-        name = self._function(stream.worker)
+        name, task = self._running(stream.worker)
         try:
             data = os.read(stream.fd, PIPE_BYTES)
         except BlockingIOError:
@@ -104,10 +104,10 @@ class Outputs:
             stream.at_eof = True
             self._stop_reading(stream)
         stream.last_bytes = len(data)
-        self._forward(stream, stream.log.feed(data, name))
+        self._forward(stream, stream.log.feed(data, name, task), stream.log.tasks)
 
-    def _forward(self, stream: _Stream, texts: list[Text]) -> None:
-        if texts and self._send(stream.worker, stream.number, texts):
+    def _forward(self, stream: _Stream, texts: list[Text], tasks: list[bytes]) -> None:
+        if texts and self._send(stream.worker, stream.number, texts, tasks):
             stream.is_acknowledged, stream.sent_s = False, monotonic()
             self._stop_reading(stream)
 
@@ -163,11 +163,13 @@ class Outputs:
 
     def _flush(self, stream: _Stream) -> None:
         """Send all output so far, including a partial line."""
-        texts = []
+        texts, tasks = [], []
         if _system.unread_bytes(stream.fd):
-            name = self._function(stream.worker)
-            texts = stream.log.feed(os.read(stream.fd, PIPE_BYTES), name)
-        self._forward(stream, texts + stream.log.rest())
+            name, task = self._running(stream.worker)
+            texts = stream.log.feed(os.read(stream.fd, PIPE_BYTES), name, task)
+            tasks = stream.log.tasks
+        rest = stream.log.rest()
+        self._forward(stream, texts + rest, tasks + [stream.log.task] * len(rest))
 
     def _complete_flushes(self, stream: _Stream) -> None:
         for flush in stream.flushes:

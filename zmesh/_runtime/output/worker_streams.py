@@ -3,7 +3,7 @@
 The node reads the name of the running function from the worker's shared-memory status record. If a pipe is not empty
 when another function starts, the worker writes a marker into the pipe. All output is thus labelled with the function
 that produced it, even the output of C libraries and subprocesses. Flushing a partial line writes the line and then a
-marker.
+marker. The output of tasks is told apart in the same way.
 """
 
 import binascii
@@ -14,13 +14,15 @@ import logging
 import os
 import select
 import sys
+from collections.abc import Callable
 from threading import get_ident
 from time import monotonic, sleep
 from typing import Any
 
 from zmesh import _system
-from zmesh._core.output.lines import RECORD, mark
+from zmesh._core.output.lines import RECORD, mark, task_mark
 from zmesh._core.output.writers import Writers
+from zmesh._core.tasks.execution import Running
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
 # How long an exiting worker waits for the node to drain the pipes. The wait is limited because a subprocess may never
@@ -28,6 +30,7 @@ UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
 LINGER_S = 60.0
 LINGER_POLL_INTERVAL_S = 0.001
 NAME_LENGTH_MAX = select.PIPE_BUF // 8  # of the function in the marker of a log record
+CHECKED_S = 0.001  # after a shorter task, the pipes are examined only if it has written through Python
 _IOLBF = 1  # line buffering, see setvbuf(3)
 
 _libc = ctypes.CDLL(None)
@@ -90,6 +93,9 @@ class WorkerOutput:
 
     Args:
         writers: Is notified of every write.
+
+    Attributes:
+        current_call: In a concurrent actor, returns the call that is writing.
     """
 
     def __init__(self, writers: Writers) -> None:
@@ -99,6 +105,9 @@ class WorkerOutput:
         self._stderr: io.TextIOWrapper | None = None
         self._function = ""  # the running or most recent function
         self.unfinished: dict[tuple[int, int], bytes] = {}  # unfinished lines, by (descriptor, thread)
+        self.current_call: Callable[[], Running] | None = None
+        self._marked_calls: dict[int, bytes] = {}  # the last of those on each descriptor
+        self._has_written = False  # since the last task ended
 
     def open(self) -> None:
         """Replace sys.stdout and sys.stderr of this process."""
@@ -127,6 +136,12 @@ class WorkerOutput:
     def write(self, fd: int, text: bytes) -> None:
         """Write all of `text`. Waits while the pipe is full."""
         self._writers.note()
+        self._has_written = True
+        if self.current_call is not None:
+            call = self.current_call()
+            if self._marked_calls.get(fd) != (task := _id_of(call)):
+                self._marked_calls[fd] = task
+                os.write(self._pipes[fd - 1], task_mark(self._function, after=task))
         view = memoryview(text)
         while view:
             view = view[os.write(fd, view) :]
@@ -155,6 +170,16 @@ class WorkerOutput:
             continues = "+" if start + size < len(text) else "."
             os.write(self._pipes[1], mark(function, f"{writer} {continues} {text[start : start + size]}"))
 
+    def end(self, running: Running) -> None:
+        """Write a task's unfinished lines, and mark the end of its output if the node has yet to read some."""
+        if self.unfinished:
+            self.finish_lines()
+        if self.current_call is None and (self._has_written or monotonic() - running.started > CHECKED_S):
+            self._has_written = False
+            with contextlib.suppress(OSError):  # the task has closed the descriptor
+                for pipe in filter(_system.unread_bytes, self._pipes):
+                    os.write(pipe, task_mark(self._function, before=_id_of(running)))
+
     def switch(self, function: str) -> None:
         """Record that another function starts. Call this before updating the worker's shared-memory status record."""
         for pipe in self._pipes:
@@ -172,3 +197,7 @@ class WorkerOutput:
         deadline = monotonic() + LINGER_S
         while any(map(_system.unread_bytes, self._pipes)) and monotonic() < deadline:
             sleep(LINGER_POLL_INTERVAL_S)
+
+
+def _id_of(running: Running) -> bytes:
+    return running.victim + running.seq.to_bytes(8, "big")

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from zmesh import _system
 from zmesh._base.lazy import Injected
+from zmesh._base.own_work import OWN
 from zmesh._core.actors.last_state import MOVE
 from zmesh._core.effects import Send, Warn
 from zmesh._core.records import QUEUED, Actor, Entry, Handle, Inputs, Spec
@@ -404,7 +405,7 @@ class Detached:
     def call(self, owner: Handle, method: str, *args: Any) -> Any:
         """Call a method of the actor that owns detached actors, and return its result."""
         session = self._session
-        options = {"options": {"method": method}, "max_retries": -1, "retry_classes": ()}
+        options = {"options": {"method": method, OWN: True}, "max_retries": -1, "retry_classes": ()}
         spec, _ = session.tasks.register(None, f"{NAME}.{method}", {}, 1, options, method)
         reply = session.actors.call(owner, NAME, spec, args, {}, ordered=True, pending_max=0)
         return session.get([reply._entry], None)[0]
@@ -422,7 +423,7 @@ class Detached:
         # uses therefore gives the owner a fresh process, which has run none of the job's tasks.
         shape = _constraint_for(node) | {OWNER_ENVIRONMENT: 1}
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
-        options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
+        options = {"options": {"max_calls": 1, OWN: True, "actor": plan}, "max_retries": -1, "retry_classes": ()}
         spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))
         self._session.core.tasks.unhandled.hidden[NAME] = True  # its restart fails if its node has left
         handle: Handle = self._session.actors.create(spec, (), {}, lambda entry: entry, name=NAME, ordered=True)

@@ -19,6 +19,7 @@ from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from zmesh._base.dataclass import dataclass
+from zmesh._core.monitoring.own_failures import IS_EXIT
 from zmesh._core.records import Entry
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.files import missing
@@ -187,6 +188,8 @@ class ActorProcess:
             self._core.serve(limits, self._plan["lent"], calls.NONE, now, _current_call_id if is_concurrent else None)
             self._core.last_state.set_drain(self._plan.get("drain", ""))
         self.serving = True
+        if is_concurrent:
+            self._worker.output.current_call = lambda: current_call.get(self.creation)
         return None
 
     def _new_checkpoints(self, store: Any, name: str, interval_s: float) -> Checkpoints:
@@ -345,8 +348,7 @@ class ActorProcess:
             outcome = (CANCELLED, None, [], 0) if interrupted else worker.failure(error, spec)
         if os.getpid() != worker.pid:
             os._exit(0)  # user code has forked, and the child must not continue as this actor
-        if worker.output.unfinished:
-            worker.output.finish_lines()
+        worker.output.end(call)
         return outcome
 
     def call_method(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -366,7 +368,7 @@ class ActorProcess:
         reason = "it called exit_actor()" if isinstance(error, ActorExit) else f"it called sys.exit({error})"
         self.failure = status, (name, text, attributes) = self._died_error(reason)
         # Unlike the calls that are still queued, this call has started, so set `may_have_run` on its error.
-        return status, (name, text, attributes | {"may_have_run": True}), [], 0
+        return status, (name, text, attributes | {"may_have_run": True, IS_EXIT: True}), [], 0
 
     def crash(self, code: Any) -> None:
         """Exit the process as `sys.exit(code)` would. May be called from any thread.

@@ -81,6 +81,7 @@ class Label(NamedTuple):
 
     function: str
     is_retryable: bool
+    is_own_work: bool
 
 
 class BlackBoxes:
@@ -152,16 +153,16 @@ class BlackBoxes:
 
         return begin
 
-    def label_writer(self, slot: int) -> Callable[[str, bool], None]:
-        """Return a callable that records the name of a worker's current function and whether it can be retried.
+    def label_writer(self, slot: int) -> Callable[[str, bool, bool], None]:
+        """Return a callable that records the fields of a worker's Label.
 
         The worker updates this information whenever it switches functions.
         """
         memory, offset = self._memory, self._label_offset(slot)
-        pack = struct.Struct(f"?{LABEL_BYTES - 1}p").pack  # the name is truncated, and preceded by its length
+        pack = struct.Struct(f"??{LABEL_BYTES - 2}p").pack  # the name is truncated, and preceded by its length
 
-        def label(name: str, retryable: bool) -> None:
-            memory[offset : offset + LABEL_BYTES] = pack(retryable, name.encode("utf-8", "replace"))
+        def label(name: str, retryable: bool, is_own_work: bool) -> None:
+            memory[offset : offset + LABEL_BYTES] = pack(retryable, is_own_work, name.encode("utf-8", "replace"))
 
         return label
 
@@ -184,10 +185,11 @@ class BlackBoxes:
         return None
 
     def label(self, slot: int) -> Label:
-        """Return the name and retryability of a worker's current or last function. Called only by the node."""
+        """Return a worker's current or last function. Called only by the node."""
         offset = self._label_offset(slot)
-        retryable, length = self._memory[offset], self._memory[offset + 1]
-        return Label(self._memory[offset + 2 : offset + 2 + length].decode(errors="replace"), bool(retryable))
+        retryable, is_own_work, length = self._memory[offset : offset + 3]
+        name = self._memory[offset + 3 : offset + 3 + length].decode(errors="replace")
+        return Label(name, bool(retryable), bool(is_own_work))
 
     def clear(self, slot: int) -> None:
         """Reset a status record that no live worker is using. Called only by the node."""

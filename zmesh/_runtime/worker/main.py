@@ -22,6 +22,7 @@ from typing import Any
 
 from zmesh._base.files import aws
 from zmesh._base.log import set_route, warn
+from zmesh._base.own_work import OWN
 from zmesh._core import effects as fx
 
 # Unused here, but imported now so that the forkserver loads it once for all workers.
@@ -34,7 +35,7 @@ from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._core.timers import Timers
 from zmesh._runtime.files import missing
 from zmesh._runtime.files.cache import cache_root
-from zmesh._runtime.host import gpus, interrupts, trace
+from zmesh._runtime.host import gpus, interrupts, stacks, trace
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.monitoring import actor_reports, series
@@ -191,7 +192,12 @@ class Worker:
                 start.peer, self.reactor, lambda: self.running if self.actor is None else self.actor.in_main_thread
             )
             self.core.monitoring.set_process_calls(
-                ProcessCalls(actor_reports=actor_reports.rows, debug=self.debugger.handle_query, profile=profiler.start)
+                ProcessCalls(
+                    actor_reports=actor_reports.rows,
+                    debug=self.debugger.handle_query,
+                    profile=profiler.start,
+                    unrecorded_cpu_s=self.recorder.unrecorded_cpu_s,
+                )
             )
         self.core.rename(start.peer)
         self.store.begin(start.peer)
@@ -203,6 +209,7 @@ class Worker:
         if shared.is_mounted:
             self.reactor.on_message = shared.received
             self._held = HeldResults(self.reactor, os.getpid())
+        stacks.start_thread()
         self.begin(start)
         self.sockets.open(start.peer)
         self._main_thread = get_ident()
@@ -301,7 +308,7 @@ class Worker:
         if spec is not self._labelled_spec:
             self.output.switch(spec.name)
             self._labelled_spec = spec
-            self._label(spec.name, not spec.options.get("once"))
+            self._label(spec.name, not spec.options.get("once"), OWN in spec.options)
         self.output.restore()
         self._enter(running.victim, running.seq, running.attempt, spec.job, running.started)
         try:
@@ -327,8 +334,7 @@ class Worker:
             self._in_user_code = self._interrupt = None
             if os.getpid() != self.pid:
                 os._exit(0)  # user code has forked, and the child must not continue as this worker
-            if self.output.unfinished:
-                self.output.finish_lines()
+            self.output.end(running)
             self._leave()
             self.running = None
 
@@ -588,6 +594,8 @@ class Worker:
             trim_bdb_frames(error)
             if not (self.has_terminal or error.args):
                 error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
+        elif started and isinstance(error, Exception) and not self.has_terminal and OWN not in spec.options:
+            self.debugger.after_failure(error)
         blob = task_errors.pack_error(error, spec.name, self.pid)
         status = RETRYABLE if spec.options.get("retry") and self._functions.retries(spec, error) else FAILED
         is_task = self.running is not None and self.actor is None

@@ -34,7 +34,7 @@ _FILTER_TYPES: dict[str, Any] = {
     "seconds": float,  # the duration of a profile
     "seen": int,  # how many characters of a debugger's output the requester already has
     "state": str,
-    "task": bytes,
+    "task": bytes,  # for output, also the creation task of an actor
     "tasks": bytes,  # concatenated task IDs
     "worker": bytes,
 }
@@ -51,11 +51,6 @@ def _are_rows(value: Any) -> bool:
     from zmesh._wire.rows import is_packed_row  # imported lazily: most clients never need the row classes
 
     return type(value) in (tuple, list) and all(map(is_packed_row, value))
-
-
-def is_metric_row(value: Any) -> bool:
-    """Return whether a decoded value is a well-formed row of the kind "metric"."""
-    return _are_rows([value]) and value[0] == "metric"
 
 
 @message(115)
@@ -89,3 +84,13 @@ class QueryReply:
     rows: Annotated[list[Any], _are_rows]
     more: Size = 0
     silent: list[str] = field(default_factory=list)
+
+
+@message(199)
+class Keep:
+    """Client to its node, or a remote client's node to its relay: keep these rows, also after the program has ended.
+
+    They are failed tasks, the final counts of metrics, and final reports. Their times are the sender's.
+    """
+
+    rows: Annotated[list[Any], _are_rows]

@@ -5,7 +5,6 @@ from typing import Annotated, Any
 from zmesh._base.dataclass import field
 from zmesh._version import __version__
 from zmesh._wire.ids import NodeID, PeerID
-from zmesh._wire.messages.monitoring import is_metric_row
 from zmesh._wire.schema import COUNT_MAX, Count, Empty, Shape, message
 from zmesh._wire.versions import PROTOCOL
 
@@ -52,12 +51,7 @@ class Welcome:
 
 @message(2)
 class Goodbye:
-    """Client to node: the client is disconnecting. The node cleans up as it does after a client's death.
-
-    `metrics` contains the final values of the driver's counters and histograms, which the node retains.
-    """
-
-    metrics: list[Annotated[Any, is_metric_row]] = field(default_factory=list)
+    """Client to node: the client is disconnecting. The node cleans up as it does after a client's death."""
 
 
 @message(146)

@@ -13,6 +13,7 @@ from typing import Any
 from zmesh import actor, remote_function
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh.serve._controller.app_spec import BaseAppSpec
 from zmesh.serve._system_actors import NAMESPACE, listener_name
 from zmesh.serve.config import HTTPOptions
@@ -78,6 +79,7 @@ def options_for_host(http: HTTPOptions, origin: str, host: str) -> HTTPOptions:
     return replace(http, host=addresses[host]) if http.host == addresses.get(origin) else http
 
 
+@own_work
 def _start_on_host(spec: AppSpec, host: str) -> Any:
     controller = ensure_controller(spec, host, ensure_listener(options_for_host(spec.http, spec.origin, host), host))
     api.get(controller.__zmesh_ready__.remote())

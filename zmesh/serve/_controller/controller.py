@@ -15,6 +15,8 @@ from typing import Any
 
 from zmesh import actor as actors
 from zmesh import runtime_context
+from zmesh._api import observer
+from zmesh._base.own_work import own_work
 from zmesh.exceptions import ActorError, ConfigError, MeshError
 from zmesh.serve._controller import rolling_update
 from zmesh.serve._controller.app_spec import BaseAppSpec
@@ -40,6 +42,7 @@ _log = logging.getLogger("zmesh.serve")
 _replica_gauge = Gauge("zmesh_serve_replicas", "Number of running replicas.", ("application", "deployment", "node"))
 
 
+@own_work
 class Controller:
     """The controller actor. All methods run in its event loop, and every change ends in `_reconcile`.
 
@@ -289,12 +292,20 @@ class Controller:
         self._state.own.deployments = {name: replica_set.report() for name, replica_set in self._replica_sets.items()}
 
     def _update_metrics(self) -> None:
-        """Update the gauge of running replicas. Once this version is replaced, its successor does that."""
+        """Update the gauge of replicas, and the health. Once this version is replaced, its successor does that."""
         for name, replica_set in self._replica_sets.items():
             count = 0 if self._state.own.deleted else len(replica_set.running)
             if count != self._gauge_values.get(name, 0) and not (self._context.retiring and count):
                 self._gauge_values[name] = count
                 _replica_gauge.set(count, {"application": self._name, "deployment": name, "node": self._host})
+        is_shown = not (self._state.own.deleted or self._state.own.replaced or self._context.retiring)
+        is_shown = is_shown and self._peers_known and self._state.leader == self._host
+        statuses = self._deployment_statuses() if is_shown else {}
+        health = [
+            {"application": self._name, "deployment": name, "status": one["status"], "message": one["message"]}
+            for name, one in statuses.items()
+        ]
+        observer.publish("deployment", health)
 
     def _apply_shares(self) -> None:
         """Start and stop replicas to match the shares that the leader has assigned."""
@@ -546,6 +557,9 @@ class Controller:
 
     async def status(self) -> dict[str, Any]:
         """Return {deployment: its status}, summed over all hosts."""
+        return self._deployment_statuses()
+
+    def _deployment_statuses(self) -> dict[str, Any]:
         statuses = {}
         for name, desired in self._desired().items():
             states: dict[str, int] = {}

@@ -17,6 +17,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._api import cluster, internal
+from zmesh._base.own_work import own_work
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
 from zmesh.serve._outages import Outage, health, ingress_outages
@@ -48,6 +49,7 @@ HEALTHY = closing_response("200 OK", "success")
 WAITING_CLIENT = "door"  # the source of the load report for an HTTP client that waits for a first replica
 
 
+@own_work
 class Listener:
     """The listener actor. Each host that takes part in Serve has one.
 

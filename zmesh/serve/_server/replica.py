@@ -11,6 +11,7 @@ from typing import Any
 
 from zmesh._api import internal
 from zmesh._base.log import warn
+from zmesh._base.own_work import own_work
 from zmesh.actor import exit_actor
 from zmesh.serve import context
 from zmesh.serve._routing import event_loop, router
@@ -71,14 +72,17 @@ class Replica:
         self._loop_blocks = 0
         self._inputs = InputFiles()
 
+    @own_work
     async def exists(self) -> None:
         """Return as soon as the actor has a process."""
 
+    @own_work
     async def set_rank(self, rank: int, node_rank: int, local_rank: int, world_size: int) -> None:
         """Set the replica's rank and the number of replicas. First called before `start`."""
         self._context.rank = ReplicaRank(rank, node_rank=node_rank, local_rank=local_rank)
         self._context.world_size = world_size
 
+    @own_work
     async def start(self, listener: Any, controller: Any, user_config: Any, path: str) -> None:
         """Construct the user's object, and start accepting requests.
 
@@ -152,6 +156,7 @@ class Replica:
             key=name,
         )
 
+    @own_work
     async def start_accepting(self, listener: Any, path: str) -> None:
         """Start accepting HTTP connections. Called again after the listener restarts."""
         if self._http_server.register():
@@ -238,10 +243,12 @@ class Replica:
         forwarded, _ = self._unfinished.pop(forward_id)
         forwarded.close()
 
+    @own_work
     async def free_slots(self) -> int:
         """Return the number of requests that other hosts may forward here."""
         return 0 if self._retiring else max(0, min(self._limiter.free, TRANSFERS_MAX))
 
+    @own_work
     async def receive_forwarded(self, forward_id: int, message: Any) -> None:
         """Deliver a client's message to a forwarded WebSocket."""
         if forward_id in self._unfinished:
@@ -257,6 +264,7 @@ class Replica:
         if self._retiring or self._servable is None:
             raise RetiredError(f"replica {self._context.replica_tag} is not accepting requests")
 
+    @own_work
     async def reconfigure(self, user_config: Any, previous: Any = None) -> None:
         """Call the user's `reconfigure`, unless `user_config` is None. If it fails, restore `previous`."""
         assert self._servable is not None
@@ -271,14 +279,17 @@ class Replica:
         finally:
             context.request.reset(token)
 
+    @own_work
     async def is_inconsistent(self) -> bool:
         """Return whether the replica must be retired, because it may retain part of a rejected `user_config`."""
         return self._reconfigurer.is_inconsistent
 
+    @own_work
     async def is_outdated(self) -> bool:
         """Return whether a module, or a file that the constructor read, has changed since the replica started."""
         return bool(await event_loop.in_background_thread(self._inputs.have_changed))
 
+    @own_work
     async def check_health(self) -> dict[str, int]:
         """Call the user's `check_health`, if there is one, and return the replica's statistics."""
         assert self._servable is not None
@@ -287,10 +298,12 @@ class Replica:
             await (check() if is_async else event_loop.in_background_thread(check))
         return {"pid": os.getpid(), "ongoing": self._limiter.ongoing}
 
+    @own_work
     async def wait_for_exit(self) -> None:
         """Never return. The call fails when this actor exits, which notifies the caller."""
         await wait_forever()
 
+    @own_work
     async def retire(self, timeout_s: float, stay_s: float, sockets: Sequence[str]) -> None:
         """Stop accepting requests, finish the ongoing ones, and exit.
 

@@ -15,6 +15,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh._base.stamps import Stamp
 from zmesh._base.user_modules import is_user_file
 from zmesh._runs import network
@@ -105,6 +106,7 @@ class RankWorker:
         self._trial: tuple[HostFolder, str] | None = None  # with the trial's directory on this host
         self._test_listener: socket.socket | None = None
 
+    @own_work
     def process_info(self) -> ProcessInfo:
         """Return the details that the controller needs to assign ranks: node, address, a free port and GPUs."""
         own_node, *others = cluster.nodes()
@@ -122,12 +124,14 @@ class RankWorker:
             can_share_gpus=self.shares_gpus and not is_mig and not _has_opened_gpu_driver(),
         )
 
+    @own_work
     def open_test_port(self, address: str) -> tuple[str, int]:
         """Listen on an ephemeral port until `begin`, without reading from it. Return (address, port)."""
         family = network.family_of(address)
         self._test_listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
         return address, self._test_listener.getsockname()[1]
 
+    @own_work
     def try_ports(self, endpoints: list[tuple[str, int]]) -> str:
         """Describe the first of the ranks' test ports that this host cannot reach, or return ""."""
         return network.first_unreachable(endpoints)
@@ -214,10 +218,12 @@ class RankWorker:
             interrupt(self._thread, KeyboardInterrupt)
         self._thread.join()
 
+    @own_work
     def close(self) -> None:
         """Release the shared resources, such as the rendezvous store, once all ranks have returned."""
         self._session.shared_resources.close()
 
+    @own_work
     def ping(self) -> Event:
         """Confirm that a rank that is waiting for the others is alive."""
         return EventKind.WAITING, None

@@ -15,6 +15,7 @@ from typing import Any
 from zmesh import _system, stored
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import get_actor, kill
@@ -58,6 +59,7 @@ def _merge(known: Checkpoints, new: Checkpoints) -> None:
         }
 
 
+@own_work
 class StudyBackup:
     """An actor that holds an in-memory copy of the database and references to the checkpoints."""
 
@@ -84,6 +86,7 @@ class StudyBackup:
 
 
 @remote(num_cpus=0)
+@own_work
 def _create_backup(name: str) -> Any:
     """Create a backup actor from a task, so that it belongs to the task's host rather than the driver's."""
     return remote(StudyBackup).options(name=name, lifetime="detached", num_cpus=0).remote()

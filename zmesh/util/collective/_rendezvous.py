@@ -12,6 +12,7 @@ import contextlib
 from collections import defaultdict
 from typing import Any
 
+from zmesh._base.own_work import own_work
 from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
@@ -31,6 +32,7 @@ class _Membership:
         return not self.failure and len(self.ranks) < self.size
 
 
+@own_work
 class Rendezvous:
     """The actor. A member identifies itself by a random token."""
 

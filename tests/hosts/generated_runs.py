@@ -1,0 +1,135 @@
+"""A program that does a random mix of things on a mesh, and prints what monitoring must then show, as JSON.
+
+    python generated_runs.py ADDRESS SEED
+
+It ends when its standard input does. The mesh has two GPUs and a host with the resource "spare", whose node it kills.
+"""
+
+import collections
+import contextlib
+import json
+import os
+import random
+import signal
+import sys
+import time
+
+import zmesh
+from zmesh import serve, tune
+
+address, seed = sys.argv[1], int(sys.argv[2])
+rng = random.Random(seed)
+done, failed, lines, actors = collections.Counter(), collections.Counter(), {}, {}
+KEPT = {"resources": {"kept": 0.001}, "max_retries": 0}  # on hosts that keep their records
+
+
+def finish(refs):
+    for ref in refs:
+        with contextlib.suppress(Exception):
+            zmesh.get(ref)
+
+
+def call(name, function, count, *arguments, **options):
+    remote = zmesh.remote(function).options(**KEPT | {"name": name} | options)
+    finish(refs := [remote.remote(number, *arguments) for number in range(count)])
+    return refs
+
+
+def speak(number):
+    print(f"cost ${number} [INFO]")
+    time.sleep(0.01)
+
+
+def fail(number):
+    raise ValueError(f"row {number}: no price")
+
+
+def succeed(count):
+    for number, ref in enumerate(call("speak", speak, count)):
+        lines[ref.task_id()] = f"cost ${number} [INFO]"
+    done["speak"] += count
+
+
+def burst(count):
+    call("quick", lambda number: number, 100 * count)
+    done["quick"] += 100 * count
+
+
+def use_gpus(count):
+    from tests import fake_gpu_driver
+
+    call("on_gpu", lambda number: fake_gpu_driver.devices(), count, num_gpus=1)
+    done["on_gpu"] += count
+
+
+def raise_and_retry(count):
+    first, *_ = call("fail", fail, count, max_retries=1, retry_exceptions=True)
+    call("after", lambda number, value: value, count, first)
+    failed.update({"fail": 2 * count, "after": count})
+
+
+def crash(count):
+    call("crash", lambda number: os._exit(3), count)
+    failed["crash"] += count
+
+
+def ask_too_much(count):
+    call("impossible", speak, count, resources={"unobtainable": 1})
+    failed["impossible"] += count
+
+
+@zmesh.remote(max_restarts=1, resources={"kept": 0.001})
+class Db:
+    def query(self):
+        return 1
+
+    def crash(self):
+        os._exit(3)
+
+
+def restart_and_kill(count):
+    name = f"db{len(actors)}"
+    actor = Db.options(name=name).remote()
+    finish([*(actor.query.remote() for _ in range(count))])
+    finish([actor.crash.remote()])
+    finish([actor.query.remote()])
+    if is_killed := rng.random() < 0.5:
+        zmesh.kill(actor)
+    actors[name] = actor, "DEAD" if is_killed else "ALIVE"
+    done.update({"Db.__init__": 2, "Db.query": count + 1})
+    failed.update(["Db", "Db.crash"])
+
+
+def lose_a_host():
+    def kill_node(number, pid):
+        os.kill(pid, signal.SIGKILL)
+        time.sleep(60)
+
+    call("doomed", kill_node, 1, int(os.environ["SPARE_PID"]), resources={"spare": 1})
+    failed["doomed"] += 1
+
+
+@serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0, "resources": {"kept": 0.001}})
+class Idle:
+    def __call__(self):
+        return 1
+
+
+zmesh.init(address, log_to_driver=False)
+steps = [succeed, burst, use_gpus, raise_and_retry, crash, ask_too_much, restart_and_kill]
+for step in rng.sample(steps + rng.choices(steps, k=3), len(steps) + 3):
+    step(rng.randint(1, 4))
+lose_a_host()
+serve.run(Idle.bind(), name="shop", route_prefix=None)
+done["ServeReplica:shop:Idle.__init__"] += 2
+if seed % 2:
+    tune.Tuner(
+        lambda config: {"loss": config["x"]},
+        param_space={"x": tune.grid_search([3, 1, 2])},
+        tune_config=tune.TuneConfig(metric="loss", mode="min"),
+        run_config=tune.RunConfig(name="search", verbose=0),
+    ).fit()
+states = {name: state for name, (_, state) in actors.items()}
+print(json.dumps({"done": done, "failed": failed, "lines": lines, "actors": states}), flush=True)
+sys.stdin.read()
+serve.shutdown()

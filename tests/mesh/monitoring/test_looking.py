@@ -1,0 +1,158 @@
+"""Looking at a run changes nothing in it, and shows only what is true."""
+
+import asyncio
+import ctypes
+import os
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+import zmesh
+from tests.until import until
+from zmesh._system import IS_LINUX
+from zmesh.watch.watch import Watch
+
+
+@pytest.fixture
+def watch():
+    with zmesh.init("local", num_cpus=2):
+        yield Watch()
+
+
+def await_running(watch, ref):
+    until(lambda: watch.task(ref.task_id()).get("state") == "RUNNING")
+
+
+def printed(watch, **filters):
+    return [row["text"] for row in watch.logs(**filters)["rows"]]
+
+
+@pytest.mark.parametrize("library", [ctypes.CDLL, ctypes.PyDLL], ids=["releases the GIL", "holds the GIL"])
+def test_stacks_and_profiles_interrupt_no_system_call(watch, library, tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+
+    def wait_in_c():
+        class Poll(ctypes.Structure):
+            _fields_ = (("fd", ctypes.c_int), ("events", ctypes.c_short), ("returned", ctypes.c_short))
+
+        return library(None).poll(ctypes.byref(Poll(os.open(pipe, os.O_RDWR), 1, 0)), 1, 60_000)
+
+    ref = zmesh.remote(wait_in_c).remote()
+    await_running(watch, ref)
+    with open(pipe, "wb", 0) as writer:
+        for _ in range(2):
+            until(lambda: "wait_in_c" in "".join(row["stacks"] for row in watch.stacks(task=ref.task_id())["rows"]))
+        watch.profile(seconds=0.1)
+        writer.write(b".")
+        assert zmesh.get(ref) == 1
+
+
+def test_a_task_and_a_call_show_only_their_own_output(watch):
+    def say(number):
+        print("line", number)
+        os.write(2, b"native %d\n" % number)
+
+    @zmesh.remote
+    class Sequential:
+        def say(self, number):
+            say(number)
+
+    @zmesh.remote
+    class Concurrent:
+        async def say(self, number):
+            print("line", number)
+            await asyncio.sleep(0.01)
+            print("native", number, file=sys.stderr)
+
+    actors = Sequential.remote(), Concurrent.remote()
+    for method in zmesh.remote(say), *(actor.say for actor in actors):
+        zmesh.get(refs := [method.remote(number) for number in range(8)])
+        for number, ref in enumerate(refs):
+            assert sorted(printed(watch, task=ref.task_id())) == [f"line {number}", f"native {number}"]
+    for row in watch.actors()["rows"]:
+        assert len(printed(watch, actor=row["actor_id"])) == 16
+
+
+def test_waiting_is_not_cpu_time(watch, tmp_path):
+    def compute(seconds):
+        end = time.thread_time() + seconds
+        while time.thread_time() < end:
+            pass
+
+    def until_told():
+        while not (tmp_path / "end").exists():
+            compute(0.01)
+
+    def with_idle_thread():
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+        until_told()
+
+    def in_command():
+        subprocess.run([sys.executable, "-c", "import time\nwhile time.process_time() < 0.5: pass"], check=True)
+
+    def cpu_s(name):
+        parts = watch.now()["spent"]["parts"]
+        return sum(part["seconds"] for part in parts if part.get("name", part["kind"]).endswith(name))
+
+    zmesh.get([zmesh.remote(time.sleep).remote(2), zmesh.remote(in_command).remote()])
+    assert cpu_s("sleep") < 1 < cpu_s("waiting")
+    assert cpu_s("in_command") > 0.4 or not IS_LINUX
+    await_running(watch, ref := zmesh.remote(with_idle_thread).remote())
+    until(lambda: cpu_s("with_idle_thread") > 0.6)
+    names = {frame["name"].rpartition(".")[2] for frame in watch.profile(seconds=0.5)["shared"]["frames"]}
+    (tmp_path / "end").touch()
+    zmesh.get(ref)
+    assert "compute" in names
+    assert "wait" not in names or not IS_LINUX
+
+
+def test_an_orderly_stop_is_no_failure(watch):
+    @zmesh.remote
+    class Leaving:
+        def leave(self):
+            zmesh.actor.exit_actor()
+
+    first, second = Leaving.remote(), Leaving.remote()
+    zmesh.get(second.__zmesh_ready__.remote())
+    with pytest.raises(zmesh.exceptions.ActorDiedError):
+        zmesh.get(first.leave.remote())
+    zmesh.kill(second)
+    until(lambda: not any(row["task_id"] for row in watch.workers()["rows"]))
+    counts = {row["function"].rpartition(".")[2]: (row["done"], row["cancelled"]) for row in watch.now()["functions"]}
+    assert (counts, watch.failures()["rows"]) == ({"__init__": (2, 0), "leave": (1, 0)}, [])
+
+
+def test_tasks_that_fail_because_of_another_are_counted_and_linked(watch):
+    def load():
+        raise KeyError("price")
+
+    first = zmesh.remote(load).options(name="load").remote()
+    refs = [zmesh.remote(len).remote(first) for _ in range(500)]
+    for ref in refs:
+        with pytest.raises(KeyError):
+            zmesh.get(ref)
+    until(lambda: watch.now()["tasks"]["failed"] == 501)
+    assert [(row["function"], row["count"]) for row in watch.task(first.task_id())["next"]] == [("len", 500)]
+    assert "the result of load" in watch.task(refs[0].task_id())["error"]
+
+
+@pytest.mark.parametrize("answer", ["c", "q"])
+def test_a_task_that_raises_waits_in_the_debugger_on_request(watch, monkeypatch, answer):
+    monkeypatch.setenv("ZMESH_POST_MORTEM", "1")
+
+    def divide(amount):
+        return amount / 0
+
+    ref = zmesh.remote(divide).remote(42)
+    until(lambda: [session["state"] for session in watch.debuggers()] == ["asks"])
+    (session,) = watch.debuggers()
+    watch.debug(session, "p amount * 1000\n")
+    until(lambda: "42000" in watch.debug(session)["output"])
+    assert "ZeroDivisionError" in watch.debug(session)["output"]
+    watch.debug(session, f"{answer}\n")
+    with pytest.raises(ZeroDivisionError):
+        zmesh.get(ref)
+    assert (watch.debuggers(), zmesh.get(zmesh.remote(abs).remote(-1))) == ([], 1)
