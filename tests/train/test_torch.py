@@ -261,12 +261,6 @@ def test_a_loader_accepts_the_shard_of_an_iterable_dataset() -> None:
     assert TorchTrainer(loop, scaling_config=TWO, datasets=datasets).fit().return_value == ([2, 2], 2)
 
 
-def test_ranks_can_share_one_import_of_torch() -> None:
-    request = {"config": {}, "cpus": 1, "modules": TorchTrainer._modules}
-    script = f"from zmesh._runtime.program.preload import preload_modules; assert preload_modules({request})"
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=240)
-
-
 def test_a_reported_multi_element_tensor_is_a_detached_copy() -> None:
     counts = torch.zeros(2, requires_grad=True)
     reported = plain({"counts": counts})["counts"]

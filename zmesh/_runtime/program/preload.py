@@ -141,13 +141,23 @@ def preload_modules(order: dict[str, Any]) -> bool:
                 for deferred in DEFERRED.get(name, ()):
                     importlib.import_module(f"{name}.{deferred}")
 
-    def is_clean() -> bool:
-        return _system.open_descriptors() == before and not _has_threads()
+    problem = f"{with_ids[0]} draws a random ID on import" if with_ids else _leftovers(before)
+    if problem and not with_ids:
+        gc.collect()  # garbage may hold descriptors; after large imports, this takes a twentieth of their time
+        problem = _leftovers(before)
+    if problem:  # for the node's log
+        print(
+            f"each worker imports {', '.join(order['modules'])} itself, because {problem}", file=sys.stderr, flush=True
+        )
+    return not problem
 
-    if with_ids or is_clean():
-        return not with_ids
-    gc.collect()  # garbage may hold descriptors; after large imports, this takes a twentieth of their time
-    return is_clean()
+
+def _leftovers(before: dict[int, str]) -> str:
+    """Return what the imports have left behind that a fork cannot take over, or ""."""
+    if (after := _system.open_descriptors()) != before:
+        changed = sorted(name for _, name in after.items() ^ before.items())
+        return f"the import opens or closes {', '.join(changed)}"
+    return "the import starts a thread" if _has_threads() else ""
 
 
 def _without_shared_paths(config: dict[str, Any]) -> dict[str, Any]:

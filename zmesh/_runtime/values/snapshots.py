@@ -7,7 +7,6 @@ change_detection.py tracks their contents.
 
 import collections
 import functools
-import math
 import pickle
 import sys
 import types
@@ -23,8 +22,8 @@ from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import SerializationError
 
 CHEAP_S = 0.00025  # a value is checked before every call if comparing it takes less than this
-BUDGET_S = 1.0  # the total time that a burst of remote calls may spend comparing a value slower than CHEAP_S
-BUDGET_SHARE = 0.2  # each second that passes adds this many seconds back to a value's budget, up to BUDGET_S
+BUDGET_S = 1.0  # the total time that a burst of remote calls may spend comparing all values slower than CHEAP_S
+BUDGET_SHARE = 0.2  # each second that passes adds this many seconds back to that budget, up to BUDGET_S
 EXACT_BYTES_MAX = 1 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
 PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
 
@@ -105,8 +104,29 @@ class Postponement:
 
 
 # The periods that still need a comparison, and those in which a variable has changed. Usually there are none.
-# A snapshot that has used up its budget is also listed under itself, until the next result is read.
+# A snapshot that is slow to compare is also listed under itself, until the next result is read.
 postponed: "dict[Postponement | Snapshot, Snapshot | None]" = {}
+
+
+class _Budget:
+    """The time that this process may still spend on slow comparisons."""
+
+    def __init__(self) -> None:
+        self._spent_s = self._updated_at = 0.0
+
+    def is_used_up(self, now: float) -> bool:
+        """Return whether comparisons should be postponed."""
+        self._spent_s = max(0.0, self._spent_s - BUDGET_SHARE * (now - self._updated_at))
+        self._updated_at = now
+        return self._spent_s >= BUDGET_S
+
+    def spend(self, seconds: float) -> None:
+        """Count the comparison that has followed `is_used_up`. Its own time earns nothing back."""
+        self._spent_s = min(self._spent_s, BUDGET_S) + seconds
+        self._updated_at += seconds
+
+
+_budget = _Budget()
 
 
 def begin_session(numbers: Callable[[], int]) -> None:
@@ -151,20 +171,19 @@ class Snapshot:
     def __init__(self, name: str, value: Any) -> None:
         self.name = name
         self.value = value
-        self._budget_s = BUDGET_S
+        self._is_always_compared = False
         self._period: Postponement | None = None
-        self.is_due = False
+        self.is_due = True  # so that a variable that changes before each call is noticed at once
         self.missed: Postponement | None = None
         started_at = perf_counter()
         self._record = record_of(value, sys.maxsize)
-        self._compared_at = perf_counter()
-        self._cost_s = self._compared_at - started_at
+        self._cost_s = perf_counter() - started_at
         small = self._record is not None and self._record.is_plain and self._record.size <= PLAIN_BYTES_MAX
         self._plain = pickle.dumps(value, 5) if small else None
 
     def compare_always(self) -> None:
         """Remove the time limit on comparisons, for a variable that the script is known to modify."""
-        self._budget_s = math.inf
+        self._is_always_compared = True
 
     def changed(self, exactly: bool = False) -> bool:
         """Return whether the value has changed. If comparing has become too expensive, postpone it and return False.
@@ -177,24 +196,21 @@ class Snapshot:
                 return pickle.dumps(self.value, 5) != self._plain
             except Exception:
                 return True
-        if exactly or self._cost_s <= CHEAP_S:
+        if self._is_always_compared or self._cost_s <= CHEAP_S:
             return self.differs()
         started_at = perf_counter()
-        refilled = self._budget_s + BUDGET_SHARE * (started_at - self._compared_at)
-        if refilled <= 0 and not self.is_due:
+        if _budget.is_used_up(started_at) and not (exactly or self.is_due):
             if self._period is None:
                 self._period = period = Postponement(self.name)
                 postponed[period] = self
             return False
         differs = self.differs()
-        self._compared_at = perf_counter()
-        elapsed_s = self._compared_at - started_at
+        elapsed_s = perf_counter() - started_at
         self._cost_s = min(self._cost_s, elapsed_s)
-        if self._budget_s != math.inf:
-            self._budget_s = max(min(refilled, BUDGET_S) - elapsed_s, -elapsed_s)
+        _budget.spend(elapsed_s)
         if differs:
             self.compare_always()  # so that the answer stays the same
-        elif self._budget_s <= 0:
+        else:
             postponed[self] = self
         return differs
 

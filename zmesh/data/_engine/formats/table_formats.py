@@ -5,6 +5,7 @@ retried after a conflict. An overwrite commits against the version at the start 
 or are a conflict. If its dataset reads the same table, so are the commits of other processes since `read_delta`.
 """
 
+import functools
 import hashlib
 import os
 import re
@@ -35,7 +36,7 @@ APPEND_ATTEMPTS = 5
 # deltalake raises the same class for other failures, after which a commit may exist. A bare number counts its retries.
 _CONFLICT = re.compile(r"concurrent|changed since|already exists|transaction: \d+$", re.IGNORECASE)
 _MAINTENANCE = ("OPTIMIZE", "VACUUM", "SET TBLPROPERTIES", "ADD CONSTRAINT", "DROP CONSTRAINT")  # these change no rows
-_WRITER_KEY, _WRITER_ID = "zmeshWriter", uuid.uuid4().hex
+_WRITER_KEY = "zmeshWriter"
 _last_read_versions: dict[tuple[str, str], int] = {}  # by `_table_key`
 _EPOCH = datetime(1970, 1, 1)
 _ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {Iceberg type: converter of a stored bound}
@@ -296,7 +297,13 @@ def write_delta(
 
 def _writer_id() -> str:
     """Return what marks the commits of this process."""
-    return f"{_WRITER_ID}-{os.getpid()}"
+    return _random_id(os.getpid())
+
+
+@functools.cache
+def _random_id(pid: int) -> str:
+    """An ID that is drawn on import would keep workers from sharing that import."""
+    return f"{uuid.uuid4().hex}-{pid}"
 
 
 def _check_commits_since_read(dataset: Any, table: Any) -> None:
