@@ -140,7 +140,10 @@ PUBLIC = (
     *(f"zmesh.{name}" for name in ("testing", "util", "watch")),
 )
 MAY_IMPORT = {  # {package: the only packages it may import}
-    "zmesh._core": ("zmesh._base.dataclass", "zmesh._version", "zmesh._core", "zmesh.exceptions", "zmesh._wire"),
+    "zmesh._core": (
+        *("zmesh._base.dataclass", "zmesh._base.own_work", "zmesh._version"),
+        *("zmesh._core", "zmesh.exceptions", "zmesh._wire"),
+    ),
     "zmesh.util": (
         *PUBLIC,
         *("zmesh._memo.folder", "zmesh._wire.constraints", "zmesh._runtime.values.serialization"),

@@ -91,7 +91,7 @@ def overview_lines(now: Any, sort: str, lines_max: int, chosen: int = -1) -> lis
 
 def _sorted(now: Any, sort: str) -> list[Any]:
     """Return the functions, with those that have unfinished tasks first."""
-    return sorted(now["functions"], key=lambda row: (not row["running"] + row["queued"] + row["waiting"], -row[sort]))
+    return sorted(now["functions"], key=lambda row: (not row["is_active"], -row[sort]))
 
 
 def _spent(spent: Any) -> str:

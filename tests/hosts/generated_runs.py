@@ -105,8 +105,8 @@ def lose_a_host():
         os.kill(pid, signal.SIGKILL)
         time.sleep(60)
 
-    call("doomed", kill_node, 1, int(os.environ["SPARE_PID"]), resources={"spare": 1})
-    failed["doomed"] += 1
+    call("doomed", kill_node, 1, int(os.environ["SPARE_PID"]), resources={"spare": 1}, max_retries=seed % 2)
+    failed["doomed"] += 1 + seed % 2  # no host is left for a second attempt
 
 
 @serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0, "resources": {"kept": 0.001}})
@@ -121,7 +121,7 @@ for step in rng.sample(steps + rng.choices(steps, k=3), len(steps) + 3):
     step(rng.randint(1, 4))
 lose_a_host()
 serve.run(Idle.bind(), name="shop", route_prefix=None)
-done["ServeReplica:shop:Idle.__init__"] += 2
+done.update({"ServeReplica:shop:Idle.__init__": 2, "ServeReplica:shop:Idle.start": 2})
 if seed % 2:
     tune.Tuner(
         lambda config: {"loss": config["x"]},

@@ -203,6 +203,7 @@ class Simulated:
                     "longest_s": kind.seconds * 3.4,
                     "total_s": done * kind.seconds,
                     "rest_s": rest if left else 0.0,
+                    "is_active": bool(left),
                 }
             )
         return sorted(rows, key=lambda row: -row["total_s"])[:50]

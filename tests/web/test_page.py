@@ -2,8 +2,10 @@
 
 import os
 import pathlib
+import re
 import sys
 import threading
+import urllib.parse
 from collections.abc import Iterator
 from typing import Any
 
@@ -214,3 +216,34 @@ def test_the_reason_for_which_a_host_is_avoided_is_shown(tab):
         tab.look()
         tab.open(served.address + "#/hosts")
         tab.until(reason)
+
+
+def test_going_back_restores_what_was_open_and_where(tab):
+    with Served(Simulated("hosts", Clock())) as served:
+        tab.look(1280, 500)
+        tab.open("about:blank")
+        tab.open(f"{served.address}#/hosts")
+        tab.until("CPU use")
+        tab.run("[...document.querySelectorAll('button.plain:enabled')].at(-1).click()")
+        tab.until("Private memory")
+        top = tab.run("(scrollTo(0, 1e6), scrollY)")
+        tab.run("document.querySelector('.workers a').click()")
+        tab.until("Attempt")
+        tab.run("history.back()")
+        tab.until("Private memory")
+        assert tab.run("scrollY") == top > 0
+
+
+def test_logs_are_searched_for_plain_text(tab):
+    class Recording(Simulated):
+        def logs(self, **query):
+            patterns.append(query.get("grep"))
+            return super().logs(**query)
+
+    patterns, text = [], r"cost $5 [INFO] (a\b"
+    with Served(Recording("failures", Clock())) as served:
+        tab.open("about:blank")
+        tab.open(f"{served.address}#/logs?q={urllib.parse.quote(text)}")
+        tab.until("No lines match")
+        assert "live" in tab.text()
+    assert re.fullmatch(patterns[0], text)

@@ -26,6 +26,8 @@ def _summary(error: BaseException | str) -> str:
 def report_caught(error: BaseException | str) -> None:
     """In a task, say that its work has failed although it will return normally."""
     session: Any = get_current()
+    if hasattr(session, "worker"):
+        session.worker.record_as_failed(error)
     if session is not None and hasattr(session.core, "thief") and len(session.core.victim.totals) > 1:
         reason = _summary(error)
         with session.reactor.turn():

@@ -9,7 +9,7 @@ _ATTRIBUTE = "__zmesh_own_work__"
 
 
 def own_work(target: T) -> T:
-    """Decorate a function, a method, or a class with all its methods."""
+    """Decorate a function, a method, a class with all its methods, or an exception that zmesh handles itself."""
     setattr(target, _ATTRIBUTE, True)
     return target
 

@@ -60,6 +60,9 @@ class StoredBlob:
         self.holder = holder
 
 
+IS_EXIT = "_is_exit"  # among the attributes of an actor's error: it was stopped on purpose, so no call counts as failed
+
+
 class Spec:
     """A remote function together with one set of options. It is sent to each worker only once.
 

@@ -52,6 +52,11 @@ def object_id(owner: PeerID, seq: int, index: int = 0) -> ObjectID:
     return owner + _TAIL.pack(seq, index)
 
 
+def task_id(owner: PeerID, seq: int) -> bytes:
+    """Return the ID of a task or actor call."""
+    return owner + seq.to_bytes(8, "big")
+
+
 def actor_id(owner: PeerID, seq: int) -> ObjectID:
     """Return the ID of an actor, given the owner and sequence number of its creation task.
 

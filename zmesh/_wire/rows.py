@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self, TypeVar
 from zmesh._base.dataclass import dataclass, fields_of
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
 from zmesh._wire.messages.monitoring import Time
+from zmesh._wire.messages.waiting import WaitKind
 from zmesh._wire.runs import RUN, RUN_BYTES
 from zmesh._wire.schema import Check, Count, Empty, Size, validator_for
 
@@ -260,6 +261,11 @@ class PendingGroup(Row):
     owner: PeerID
     seq: Size
     work_s: Time  # the estimated run time of all the tasks; for RUNNING calls, their CPU time so far
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the tasks cannot start soon."""
+        return self.wait_kind != WaitKind.RUNS
 
 
 @dataclass(slots=True)

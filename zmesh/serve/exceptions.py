@@ -1,5 +1,6 @@
 """Exceptions of `zmesh.serve`. A request that fails in user code raises the user's own exception instead."""
 
+from zmesh._base.own_work import own_work
 from zmesh.exceptions import MeshError
 
 
@@ -24,6 +25,7 @@ class DeploymentUnavailableError(RayServeException):
     """No replica can handle the request: the application was deleted or cannot start, or the replicas died."""
 
 
+@own_work
 class RetiredError(RayServeException):
     """The replica is shutting down and accepts no more requests. The router retries on another replica."""
 

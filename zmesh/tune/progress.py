@@ -88,6 +88,7 @@ class Progress:
         now = time.monotonic()
         if now - self._published_at < DASHBOARD_INTERVAL_S and not last:
             return
+        self._published_at = now
         failed = sum(trial.status == ERROR for trial in study.trials)
         counts = {"ended": study.ended_count - failed, "failed": failed, "running": len(study.running)}
         if self._total is not None:
@@ -101,7 +102,7 @@ class Progress:
         is_new = self._name not in _published
         if is_new and (last or len(_published) >= MAX_DASHBOARD_EXPERIMENTS):
             return
-        self._published_at, _published[self._name] = now, None
+        _published[self._name] = None
         for state, count in counts.items():
             _trials.set(count, {"search": self._name, "state": state})
         if best is not None:

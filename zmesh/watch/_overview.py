@@ -6,7 +6,6 @@ from math import inf
 from typing import Any
 
 from zmesh._base.urls import redact
-from zmesh._wire.messages.waiting import WaitKind
 from zmesh._wire.rows import (
     DebugSession,
     FailureGroup,
@@ -150,7 +149,7 @@ def _describe_wait(group: PendingGroup, count: int, longest: Mapping[str, tuple[
         "holder": holder,
         "since_s": group.since or None,
         "task_id": task_id(group.owner, group.seq),
-        "is_plain": not scarce and group.wait_kind == WaitKind.RUNS,
+        "is_plain": not scarce and not group.is_stuck,
     }
 
 
@@ -174,6 +173,7 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
                 "longest_s": 0.0,
                 "total_s": 0.0,
                 "rest_s": None,
+                "is_active": False,
             },
         )
 
@@ -194,15 +194,11 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
         # loop above therefore also counted the running tasks as queued.
         row["queued"] = max(0, row["queued"] - row["running"])
         remaining = row["queued"] + row["waiting"]
-        if row["mean_s"] and (remaining or row["running"]):
+        row["is_active"] = bool(remaining or row["running"])
+        if row["mean_s"] and row["is_active"]:
             parallelism = max(1, row["running"]) if remaining else max(1.0, cpus)
             row["rest_s"] = (remaining + row["running"] / 2) * row["mean_s"] / parallelism
-    return sorted(by_name.values(), key=lambda row: (not is_active(row), -row["total_s"]))
-
-
-def is_active(row: FunctionRow) -> bool:
-    """Return whether a function has unfinished tasks."""
-    return bool(row["running"] or row["queued"] or row["waiting"])
+    return sorted(by_name.values(), key=lambda row: (not row["is_active"], -row["total_s"]))
 
 
 def running_calls(rows: Iterable[Row], now: float) -> list[WorkerRuns]:

@@ -241,6 +241,7 @@ class FunctionRow(TypedDict):
     longest_s: float
     total_s: float
     rest_s: float | None  # estimated time until all queued calls have run; None if unknown
+    is_active: bool  # whether it has unfinished tasks
 
 
 class Now(TypedDict):

@@ -19,7 +19,7 @@ from zmesh._core.timers import Timers
 from zmesh._wire.codec import checked, encode
 from zmesh._wire.ids import node_peer
 from zmesh._wire.messages.monitoring import Query, QueryReply
-from zmesh._wire.rows import FunctionStats, MetricSample, PendingGroup, of_type, pack_rows, unpack_rows
+from zmesh._wire.rows import FailureGroup, FunctionStats, MetricSample, PendingGroup, of_type, pack_rows, unpack_rows
 from zmesh._wire.schema import AMOUNT_MAX
 
 REQUESTER = b"asker of 16 byte"
@@ -53,7 +53,7 @@ class Net:
     def _host(number: int, skew: float) -> HostCalls:
         def recorded(query: Query, clock: float, now: float) -> tuple[list[Any], int]:
             ended, node = now + clock - 1.0, (number + 1).to_bytes(8, "big")
-            failure = PendingGroup(
+            failure = FailureGroup(
                 f"g{number % 3}", "KeyError", "a.py:1", 1, ended, ended, [node], "", REQUESTER, number
             )
             return [FunctionStats("f", runs=number + 1, total_s=0.5, longest_s=number), failure], 0
@@ -106,7 +106,7 @@ def test_query_reaches_a_thousand_nodes_in_two_hops_with_bounded_fan_out() -> No
     net = Net(1000)
     reply = net.query()
     assert sum(row.runs for row in of_type(FunctionStats, unpack_rows(reply.rows))) == sum(range(1, 1001))
-    assert sum(row.count for row in of_type(PendingGroup, unpack_rows(reply.rows))) == 1000
+    assert sum(row.count for row in of_type(FailureGroup, unpack_rows(reply.rows))) == 1000
     assert len(reply.rows) <= FAN_OUT * 4
     assert max(net.sent.values()) <= FAN_OUT + 1
     assert max(net.steps.values()) == 2
@@ -158,7 +158,7 @@ def test_suspended_client_is_reported_immediately() -> None:
 
 def test_skewed_timestamps_are_converted_to_the_clock_of_the_requester() -> None:
     reply = Net(60, skew={number: random.Random(number).choice((-3600.0, 0.0, 3600.0)) for number in range(60)}).query()
-    ends = [row.last_at for row in of_type(PendingGroup, unpack_rows(reply.rows))]
+    ends = [row.last_at for row in of_type(FailureGroup, unpack_rows(reply.rows))]
     assert ends == pytest.approx([WALL + 99.0] * len(ends), abs=0.5)
 
 

@@ -155,7 +155,7 @@ def test_task_log_records_reach_the_drivers_log_file(tmp_path: pathlib.Path) -> 
     assert done.stdout.splitlines()[::2] == [f"ann work step {step}" for step in range(3)]
 
 
-def test_a_filter_that_a_module_adds_on_import_runs_once(tmp_path: pathlib.Path) -> None:
+def test_a_filter_that_a_module_adds_on_import_changes_a_record_once(tmp_path: pathlib.Path) -> None:
     (tmp_path / "tagged.py").write_text(
         "import logging\n"
         "def tag(record): record.msg = f'[tag] {record.msg}'; return True\n"

@@ -125,6 +125,39 @@ def test_an_orderly_stop_is_no_failure(watch):
     assert (counts, watch.failures()["rows"]) == ({"__init__": (2, 0), "leave": (1, 0)}, [])
 
 
+def test_cancelling_and_killing_unfinished_work_is_no_failure(watch):
+    @zmesh.remote
+    class Slow:
+        def wait(self):
+            time.sleep(60)
+
+    actor, first = Slow.remote(), zmesh.remote(time.sleep).remote(60)
+    refs = [actor.wait.remote(), actor.wait.remote(), first, zmesh.remote(len).remote(first)]
+    await_running(watch, refs[0])
+    zmesh.cancel(first), zmesh.kill(actor)
+    for ref in refs:
+        with pytest.raises(zmesh.exceptions.MeshError):
+            zmesh.get(ref)
+    assert (watch.now()["tasks"]["failed"], watch.failures()["rows"]) == (0, [])
+
+
+def test_a_task_that_fits_no_host_does_not_just_wait_for_its_turn():
+    with zmesh.init("local", num_cpus=2, ray_semantics=True):
+        watch = Watch()
+        refs = [zmesh.remote(time.sleep).options(name=f"{cpus}", num_cpus=cpus).remote(60) for cpus in (2, 2, 8)]
+        expected = {"2": True, "8": False}
+        until(lambda: {wait["function"]: wait["is_plain"] for wait in watch.now()["waits"]} == expected)
+        for ref in refs:
+            zmesh.cancel(ref, force=True)
+
+
+def test_an_item_that_fails_in_a_map_is_counted(watch):
+    with pytest.raises(ZeroDivisionError):
+        list(zmesh.map(lambda number: 1 / number, [1, 0]))
+    assert [(row["count"], row["error_type"]) for row in watch.failures()["rows"]] == [(1, "ZeroDivisionError")]
+    assert zmesh.get(zmesh.remote(abs).remote(-1)) == watch.now()["tasks"]["failed"] == 1
+
+
 def test_tasks_that_fail_because_of_another_are_counted_and_linked(watch):
     def load():
         raise KeyError("price")

@@ -20,6 +20,7 @@ from zmesh._core.host_names import node_text
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.records import (
+    IS_EXIT,
     LEASED,
     QUEUED,
     RESOLVED,
@@ -206,9 +207,11 @@ class ActorCalls:
             creation.cancelled = creation.cancelled or no_restart
             self._kill_worker(creation, is_exit=is_exit)
             if no_restart:
-                self._die(actor, _died(actor, KILLED, {}), now)  # stop sending calls without waiting for the exit
+                self._die(
+                    actor, _died(actor, KILLED, {IS_EXIT: True}), now
+                )  # stop sending calls without waiting for the exit
         elif no_restart and self._unstarted(creation):
-            self._die(actor, _died(actor, KILLED, {}), now)
+            self._die(actor, _died(actor, KILLED, {IS_EXIT: True}), now)
         elif no_restart:  # the actor is not running yet, but a worker may already have received its creation task
             self._tasks.cancel(creation, now, force=True, recursive=False)
 
@@ -347,7 +350,7 @@ class ActorCalls:
             # The actor started despite being killed. The Kill message arrived before the constructor began, and the
             # Cancel message arrived after the constructor finished.
             self._kill_worker(creation)
-            self._die(actor, _died(actor, KILLED, {}), now)
+            self._die(actor, _died(actor, KILLED, {IS_EXIT: True}), now)
             return
         self._serve(actor, 2 * creation.attempt + 1, peer)
         if actor.retiring:
@@ -716,14 +719,14 @@ def _failure_of(creation: Creation, actor: Actor) -> Outcome:
     """Return the error for all calls of an actor whose creation task has resolved."""
     if creation.status in (INLINE, STORED):
         causes = "exit_actor(), __zmesh_terminate__(), no handle remained, or the program that created it exited"
-        return _died(actor, f"it exited normally ({causes})", {})
+        return _died(actor, f"it exited normally ({causes})", {IS_EXIT: True})
     if creation.status == FAILED:
         return FAILED, creation.value  # an argument of its __init__ failed
     name, text, attributes = creation.value
     if name in ("ActorDiedError", "TaskUnschedulableError"):
         return ERROR, (name, text, {"actor_id": actor.oid.hex(), "class_name": actor.name, **attributes})
     if name == "TaskCancelledError":
-        text = KILLED
+        text, attributes = KILLED, {**attributes, IS_EXIT: True}
     if name == "TaskPlacementGroupRemovedError":
         gone = ("ActorPlacementGroupRemovedError", text, {"actor_id": actor.oid.hex(), "class_name": actor.name})
         return ERROR, gone

@@ -21,7 +21,7 @@ from zmesh._core.tasks.queues import TaskQueue
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason
-from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID, split_object_id
+from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID, split_object_id, task_id
 from zmesh._wire.messages import ERROR
 from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.messages.waiting import WaitKind
@@ -250,12 +250,12 @@ class ClientReports:
 
         At most LISTED_MAX tasks are scanned, unless the filters include a task ID.
         """
-        task_id, function = filters.get("task"), filters.get("function", "")
+        wanted, function = filters.get("task"), filters.get("function", "")
         states = _STATES_BY_FILTER.get(str(filters.get("state", "")), ())
-        for task in self._pending_tasks() if task_id else islice(self._pending_tasks(), LISTED_MAX):
+        for task in self._pending_tasks() if wanted else islice(self._pending_tasks(), LISTED_MAX):
             if not _is_listed(task):
                 continue
-            id_matches = task_id is None or self.me + task.seq.to_bytes(8, "big") == task_id
+            id_matches = wanted in (None, task_id(self.me, task.seq))
             if id_matches and matches_function(task.spec.name, function) and task.state in states:
                 yield task
 
@@ -377,8 +377,7 @@ def _is_listed(task: Task) -> bool:
 
 def _matches_filters(row: PendingTask, filters: dict[str, Any]) -> bool:
     """Return whether a task's row matches the "task" and "function" filters."""
-    owner, seq = row.task
-    id_matches = filters.get("task") in (None, owner + seq.to_bytes(8, "big"))
+    id_matches = filters.get("task") in (None, task_id(*row.task))
     return id_matches and matches_function(row.function, filters.get("function", ""))
 
 

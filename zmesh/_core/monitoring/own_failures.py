@@ -4,12 +4,12 @@ Only a task's owner knows of such a failure. It tells its node, so that the reco
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.own_work import OWN
 from zmesh._core.effects import Effect, Send
 from zmesh._core.monitoring.submission_times import SubmissionTimes
-from zmesh._core.records import Creation, Entry, Task
+from zmesh._core.records import IS_EXIT, Creation, Entry, Task
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
 from zmesh._wire.messages.monitoring import Keep
@@ -32,7 +32,7 @@ UNRECORDED = (
     "TaskPlacementGroupRemovedError",
     "StreamReplayError",
 )
-IS_EXIT = "_is_exit"  # among an error's attributes: the call has ended its actor on purpose, which is no failure
+_RAISED: Any = "TaskError", "", {}  # stands for an exception of the user's code
 
 
 class OwnFailures:
@@ -46,19 +46,20 @@ class OwnFailures:
         self._unsent: list[FailedTask] = []
         self._latest: dict[tuple[str, str], FailedTask] = {}  # among those, by function and kind
 
-    def note(self, task: Task, failed_input: Entry | None) -> None:
-        """Handle a task that has failed with a system error, or with the error of an input."""
-        if OWN in task.spec.options:
+    def note(self, task: Task, error: Any, failed_input: Entry | None) -> None:
+        """Handle an attempt that has failed with a system error, or with the error of an input."""
+        error_type, message, attributes = error or _RAISED
+        if OWN in task.spec.options or error_type == "TaskCancelledError" or attributes.get(IS_EXIT):
             return
         if failed_input is not None:
             cause = failed_input if isinstance(failed_input, Task) else None
             origin = f", the result of {cause.spec.name}," if cause is not None else ""
-            self._add(task, "TaskError", f"it did not run, because an argument{origin} has failed", cause)
+            text = f"it did not run, because an argument{origin} has failed"
+            self._add(task, error_type, f"{text}: {message}" if message else text, cause)
             return
-        error_type, message, attributes = task.value
         is_death = type(task) is Creation and error_type == "ActorDiedError"  # the list of actors shows those
-        if error_type in UNRECORDED and not is_death and not attributes.get(IS_EXIT):
-            self._add(task, error_type, str(message)[:TEXT_MAX], None)
+        if error_type in UNRECORDED and not is_death:
+            self._add(task, error_type, str(message), None)
 
     def _add(self, task: Task, error_type: str, text: str, cause: Task | None) -> None:
         from zmesh._wire.rows import FailedTask
@@ -75,7 +76,7 @@ class OwnFailures:
             attempt=task.attempt,
             function=spec.name,
             error_type=error_type,
-            error=f"{error_type}: {text}",
+            error=f"{error_type}: {text[:TEXT_MAX]}",
             call_site=spec.call_site,
             submitted_at=self._times.of(task.seq),
             cause=() if cause is None else (self._me(), cause.seq),

@@ -4,8 +4,6 @@ A worker writes a marker into its output when it switches functions, and when a 
 `mark`. The end of stderr is kept so that it can be included in the error message if the worker dies.
 """
 
-import contextlib
-
 MARK = b"\x00\x1dzmesh:"  # starts a marker; never occurs in text, and is very unlikely in binary data
 _BETWEEN, _END = b"\x1d", b"\x1d\x00"
 LINE_BYTES_MAX = 1024 * 1024  # a longer line is cut into pieces of this size
@@ -88,11 +86,13 @@ class LogStream:
         return shown
 
     def _switch_task(self, ids: bytes, texts: int) -> None:
-        with contextlib.suppress(ValueError):  # binary output that resembles a marker
+        try:
             before, after = map(bytes.fromhex, ids.decode().split(" "))
-            self.tasks += [before or self.task] * (texts - len(self.tasks))
-            if after:
-                self.task, self._is_marked = after, True
+        except ValueError:  # binary output that resembles a marker
+            return
+        self.tasks += [before or self.task] * (texts - len(self.tasks))
+        if after:
+            self.task, self._is_marked = after, True
 
     @property
     def unfinished(self) -> bool:

@@ -46,6 +46,9 @@ from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, KILL_GROUP_REMOV
 # A task fails if its inputs are lost this many times before it can start, since the hosts are then probably faulty.
 STARVED_MAX = 16
 
+# Gets a task, its system error or else None, and the input from which it has that error, if any.
+FailureCallback = Callable[[Task, Any, Entry | None], None]
+
 
 class TaskOwner(Protocol):
     """What OwnedTasks needs from the other components of its client."""
@@ -111,9 +114,9 @@ class OwnedTasks:
         self.many: dict[int, Task] = {}  # unresolved tasks whose num_returns is not 1, by seq
         self.open = 0  # unresolved tasks
         self.unhandled = UnhandledErrors(effects, timers)
-        self._failure_callback: Callable[[Task, Entry | None], None] = lambda task, failed_input: None
+        self._failure_callback: FailureCallback = lambda task, error, failed_input: None
 
-    def set_failure_callback(self, callback: Callable[[Task, Entry | None], None]) -> None:
+    def set_failure_callback(self, callback: FailureCallback) -> None:
         """Set the callback to run when a task fails with a system error, as opposed to an exception in user code."""
         self._failure_callback = callback
 
@@ -350,7 +353,7 @@ class OwnedTasks:
             # Track the error before `_references.resolved` below, which frees the value if it has no references.
             self.unhandled.failed(task)
             if status == ERROR or failed_input is not None:
-                self._failure_callback(task, failed_input)
+                self._failure_callback(task, value if status == ERROR else None, failed_input)
         if task.share is not None or status == STORED:
             self._references.resolved(task, task.spec)
         inputs = task.inputs
@@ -471,6 +474,9 @@ class OwnedTasks:
         if task.cancelled:
             self._cancelled(task)
         elif not task.changed_input and (self._may_move(task) if why == IT_LEFT else self._may_retry(task)):
+            if why not in (IT_LEFT, WAS_OFFLINE):
+                text = f"{node_text(node)} that ran {task.spec.name} is gone ({why}); it is retried"
+                self._failure_callback(task, ("NodeDiedError", text, {}), None)
             self._retry(task, now)
             return
         else:

@@ -10,6 +10,7 @@ import _thread
 import contextlib
 import faulthandler
 import os
+import re
 import signal
 import sys
 import time
@@ -45,7 +46,10 @@ def start_thread() -> None:
         _system.claim_stack_signals()
         while True:
             signal.sigwait([_system.WAKE_SIGNAL])
+            # If the GIL has come late, the reader is waiting for another process by now.
+            os.write(_file, b"\0%d\n" % os.getpid())
             faulthandler.dump_traceback(_file, all_threads=True)
+            os.write(_file, b"\0\n")
 
     if _file >= 0:
         _system.reserve_stack_signals()
@@ -83,22 +87,23 @@ def read(run_dir: RunDir, pid: int, role: str) -> str:
         if role != "worker":
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, _system.STACK_SIGNAL)
-            text = _await_dump(file, DUMP_TIMEOUT_S)
+            text = _await_dump(file, pid, DUMP_TIMEOUT_S)
         elif _system.signal_stack_thread(pid, _system.WAKE_SIGNAL):
-            text = _await_dump(file, GIL_TIMEOUT_S)
+            text = _await_dump(file, pid, GIL_TIMEOUT_S)
             if not text and _system.signal_stack_thread(pid, _system.STACK_SIGNAL):
-                text = _await_dump(file, DUMP_TIMEOUT_S)
+                text = _await_dump(file, pid, DUMP_TIMEOUT_S)
             text = "\n\n".join(stack for stack in text.split("\n\n") if " in write_when_woken" not in stack)
         else:
             return ""
     return text or f"it wrote no stacks within {DUMP_TIMEOUT_S:g} s"
 
 
-def _await_dump(file: BinaryIO, timeout_s: float) -> str:
+def _await_dump(file: BinaryIO, pid: int, timeout_s: float) -> str:
     data, deadline = b"", time.monotonic() + timeout_s
     last_write_s = deadline
     while time.monotonic() < min(deadline, last_write_s + QUIET_S):
         time.sleep(0.002)
         if written := file.read():
             data, last_write_s = data + written, time.monotonic()
-    return data.decode(errors="replace").strip()
+    own = re.sub(rb"(?s)\0(\d+)\n(.*?)(?:\0\n|\Z)", lambda dump: dump[2] if int(dump[1]) == pid else b"", data)
+    return own.decode(errors="replace").strip()

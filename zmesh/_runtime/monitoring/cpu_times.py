@@ -14,4 +14,5 @@ def own_cpu_s() -> float:
 
 def cpu_s_of(pid: int) -> float:
     """Like `own_cpu_s`, for any process, and including the descendants that still run. This is much slower."""
-    return _system.cpu_seconds_of(pid) + sum(map(cpu_s_of, _system.children_of(pid)))
+    children = _system.children_of(pid) if _system.IS_LINUX else []  # elsewhere, that examines all processes
+    return _system.cpu_seconds_of(pid) + sum(map(cpu_s_of, children))

@@ -40,7 +40,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._base.own_work import OWN
-from zmesh._core.monitoring.own_failures import IS_EXIT
+from zmesh._core.records import IS_EXIT
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.monitoring.cpu_times import cpu_s_of, own_cpu_s
 from zmesh._runtime.values.task_errors import describe_error
@@ -141,6 +141,7 @@ class Recorder:
         self._functions: dict[str, int] = {}
         # Indexes of failure entries, by (function, exception class, line), oldest first.
         self._failures: dict[tuple[int, str, str], int] = {}
+        self.ignored_errors: set[bytes] = set()  # packed ones that only make zmesh repeat a call elsewhere
         self._times[_CPU] = own_cpu_s()
         self.record = self._create_record_function()
 
@@ -195,6 +196,9 @@ class Recorder:
             if status == LOST:  # an argument could not be fetched, so the task never started
                 return
             if OWN in spec.options:
+                return
+            if status == RAISED and value in self.ignored_errors:
+                self.ignored_errors.remove(value)
                 return
             recorded_s = times[_CPU]
             if merging is not None:

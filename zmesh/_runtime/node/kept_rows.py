@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from zmesh._core.monitoring.rows import merge
-from zmesh._wire.ids import NodeID
+from zmesh._wire.ids import NodeID, task_id
 from zmesh._wire.messages.monitoring import Query
 from zmesh._wire.rows import ActorReport, FailedTask, FailureGroup, FunctionStats, Row, of_type
 from zmesh._wire.runs import matches_function
@@ -48,7 +48,7 @@ class KeptRows:
 
 def _matches(row: FailedTask, query: Query) -> bool:
     """The filter "task" also finds those that have failed because of that task."""
-    ids = [key[0] + key[1].to_bytes(8, "big") for key in (row.task, row.cause) if key]
+    ids = [task_id(*key) for key in (row.task, row.cause) if key]
     return (
         query.filters.get("task") in (None, *ids)
         and query.filters.get("job") in (None, row.job)

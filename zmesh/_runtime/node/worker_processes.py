@@ -29,7 +29,7 @@ from zmesh._runtime.share.settings import View
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._runtime.worker.forkserver import Ended, ForkServer, Started
 from zmesh._runtime.worker.templates import Templates
-from zmesh._wire.ids import PeerID
+from zmesh._wire.ids import PeerID, task_id
 
 MEMORY_CHECK_INTERVAL_S = 0.5
 IDLE_MEMORY_CHECK_INTERVAL_S = 2.0  # time between memory checks while no task is running
@@ -166,8 +166,7 @@ class WorkerProcesses:
         """Return the name of the function that a worker is running or ran last, and the ID of that task or call."""
         box, task = self._boxes.read(self._slots[peer]), b""
         if box is not None:
-            owner, seq = (box.caller, box.call) if box.call else (box.owner, box.seq)
-            task = owner + seq.to_bytes(8, "big")
+            task = task_id(box.caller, box.call) if box.call else task_id(box.owner, box.seq)
         return self._boxes.label(self._slots[peer]).function, task
 
     def _on_output(self, peer: PeerID, stream: int, texts: list[Text], tasks: list[bytes]) -> bool:

@@ -15,7 +15,7 @@ import os
 import select
 import sys
 from collections.abc import Callable
-from threading import get_ident
+from threading import RLock, get_ident
 from time import monotonic, sleep
 from typing import Any
 
@@ -23,6 +23,7 @@ from zmesh import _system
 from zmesh._core.output.lines import RECORD, mark, task_mark
 from zmesh._core.output.writers import Writers
 from zmesh._core.tasks.execution import Running
+from zmesh._wire.ids import task_id
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
 # How long an exiting worker waits for the node to drain the pipes. The wait is limited because a subprocess may never
@@ -107,11 +108,14 @@ class WorkerOutput:
         self.unfinished: dict[tuple[int, int], bytes] = {}  # unfinished lines, by (descriptor, thread)
         self.current_call: Callable[[], Running] | None = None
         self._marked_calls: dict[int, bytes] = {}  # the last of those on each descriptor
+        self._marking = RLock()
+        self._pid = 0
         self._has_written = False  # since the last task ended
 
     def open(self) -> None:
         """Replace sys.stdout and sys.stderr of this process."""
         self._pipes = [os.dup(1), os.dup(2)]  # duplicated, because a task may redirect descriptors 1 and 2
+        self._pid = os.getpid()
         self._stdout = self._stderr = None
         self.restore()
         _buffer_by_line()
@@ -137,14 +141,15 @@ class WorkerOutput:
         """Write all of `text`. Waits while the pipe is full."""
         self._writers.note()
         self._has_written = True
-        if self.current_call is not None:
-            call = self.current_call()
-            if self._marked_calls.get(fd) != (task := _id_of(call)):
+        if self.current_call is None or os.getpid() != self._pid:  # a forked child may have inherited the lock
+            _write_all(fd, text)
+            return
+        call = self.current_call()
+        with self._marking:
+            if self._marked_calls.get(fd) != (task := task_id(call.victim, call.seq)):
                 self._marked_calls[fd] = task
                 os.write(self._pipes[fd - 1], task_mark(self._function, after=task))
-        view = memoryview(text)
-        while view:
-            view = view[os.write(fd, view) :]
+            _write_all(fd, text)
 
     def finish_lines(self, thread: int | None = None) -> None:
         """Write a thread's unfinished lines after its task or call has ended. The default is the calling thread."""
@@ -178,7 +183,7 @@ class WorkerOutput:
             self._has_written = False
             with contextlib.suppress(OSError):  # the task has closed the descriptor
                 for pipe in filter(_system.unread_bytes, self._pipes):
-                    os.write(pipe, task_mark(self._function, before=_id_of(running)))
+                    os.write(pipe, task_mark(self._function, before=task_id(running.victim, running.seq)))
 
     def switch(self, function: str) -> None:
         """Record that another function starts. Call this before updating the worker's shared-memory status record."""
@@ -199,5 +204,7 @@ class WorkerOutput:
             sleep(LINGER_POLL_INTERVAL_S)
 
 
-def _id_of(running: Running) -> bytes:
-    return running.victim + running.seq.to_bytes(8, "big")
+def _write_all(fd: int, text: bytes) -> None:
+    view = memoryview(text)
+    while view:
+        view = view[os.write(fd, view) :]

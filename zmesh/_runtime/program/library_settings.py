@@ -3,7 +3,9 @@
 Only those that differ from their defaults are recorded, because a worker must import a library to apply them.
 """
 
+import contextlib
 import importlib.util
+import pickle
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -42,7 +44,8 @@ def _locales(locale: Any) -> dict[str, Any]:
 
 def _set_locales(locale: Any, values: dict[str, str]) -> None:
     for name, value in values.items():
-        locale.setlocale(getattr(locale, name), value)
+        with contextlib.suppress(locale.Error):  # most programs that adopt the user's locale do not depend on it
+            locale.setlocale(getattr(locale, name), value)
 
 
 _SETTINGS = (
@@ -68,20 +71,20 @@ _SETTINGS = (
 )
 
 
-def current() -> dict[int, Any]:
-    """Return the settings of this process and thread."""
+def current() -> dict[int, bytes]:
+    """Return the settings of this process and thread. Each has its own pickle, which may need its library."""
     values = {}
     for index, setting in enumerate(_SETTINGS):
         module = sys.modules.get(setting.module)
         is_imported = module is not None and not getattr(module.__spec__, "_initializing", False)
         if is_imported and (value := setting.read(module)):
-            values[index] = value
+            values[index] = pickle.dumps(value)
     return values
 
 
-def install(values: dict[int, Any]) -> None:
+def install(values: dict[int, bytes]) -> None:
     """Apply what `current` has returned. A library that this host lacks needs no settings."""
     for index, value in values.items():
         setting = _SETTINGS[index]
         if importlib.util.find_spec(setting.module) is not None:
-            setting.write(importlib.import_module(setting.module), value)
+            setting.write(importlib.import_module(setting.module), pickle.loads(value))

@@ -4,17 +4,20 @@ Records travel in a worker's stderr pipe, so they arrive before its results, and
 """
 
 import contextlib
+import copy
 import io
 import logging
 import operator
 import os
 import sys
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 _settings_of = operator.attrgetter("level", "propagate", "handlers", "filters")
 _latest: "_Snapshot | None" = None
 _configured: list[str] = []  # the loggers that have the driver's configuration
+_originals: "weakref.WeakKeyDictionary[logging.LogRecord, logging.LogRecord]" = weakref.WeakKeyDictionary()
 # In a worker, sends a record to the driver. None if that may have exited, as for a detached actor.
 send: Callable[[logging.LogRecord], None] | None = None
 
@@ -95,23 +98,23 @@ def take_over(config: dict[str, Any]) -> None:
         logger.setLevel(level)
         own = [handler for handler in logger.handlers if not isinstance(handler, _Forwarder)]
         logger.handlers = own if handlers is None else [_Forwarder(logger, handlers), *own]
-        checks = [check for check in logger.filters if not isinstance(check, _DuplicateRemover)]
-        logger.filters = checks if handlers is None else [_DuplicateRemover(logger, handlers), *checks]
+        checks = [check for check in logger.filters if not isinstance(check, _Original)]
+        logger.filters = checks if handlers is None else [_Original(logger, handlers), *checks]
     _configured[:] = config["loggers"]
 
 
-class _DuplicateRemover(logging.Filter):
-    """Removes the filters that a module adds when it is imported, because the driver applies them."""
+class _Original(logging.Filter):
+    """Keeps a record as it was before the filters that a module adds on import, since the driver applies those too."""
 
     def __init__(self, logger: logging.Logger, descriptions: list[str]) -> None:
         super().__init__()
         self._logger, self._descriptions = logger, descriptions
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Pass every record. This is the logger's first filter, so those that it removes do not run."""
-        checks = self._logger.filters
-        if send is not None and len(checks) > 1:
-            checks[1:] = [check for check in checks[1:] if _describe_filter(check) not in self._descriptions]
+        """Pass every record. This is the logger's first filter."""
+        others = self._logger.filters[1:]
+        if others and all(_describe_filter(check) in self._descriptions for check in others):
+            _originals[record] = copy.copy(record)
         return True
 
 
@@ -135,7 +138,7 @@ class _Forwarder(logging.Handler):
                 if any(text in self._handlers for text in _describe(handler)):
                     logger.handlers.remove(handler)
             if self._is_first(record):
-                send(record)
+                send(_originals.pop(record, record))
         except Exception:
             self.handleError(record)
 

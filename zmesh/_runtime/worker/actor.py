@@ -19,8 +19,7 @@ from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from zmesh._base.dataclass import dataclass
-from zmesh._core.monitoring.own_failures import IS_EXIT
-from zmesh._core.records import Entry
+from zmesh._core.records import IS_EXIT, Entry
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.files import missing
 from zmesh._runtime.reactor.waiter import Waiter
@@ -174,6 +173,7 @@ class ActorProcess:
             if isinstance(error, KeyboardInterrupt) and self._worker.interrupted:
                 raise  # the creation task is being cancelled
             missing.add_note(error)
+            self._worker.pause_after(error, self.creation.spec)
             task_error: Any = task_errors.unpack_error(
                 task_errors.pack_error(error, f"{self.name}.__init__", os.getpid())
             )
@@ -366,9 +366,11 @@ class ActorProcess:
         if error.code:
             self.crash(error.code)
         reason = "it called exit_actor()" if isinstance(error, ActorExit) else f"it called sys.exit({error})"
-        self.failure = status, (name, text, attributes) = self._died_error(reason)
+        status, (name, text, attributes) = self._died_error(reason)
+        attributes[IS_EXIT] = True
+        self.failure = status, (name, text, attributes)
         # Unlike the calls that are still queued, this call has started, so set `may_have_run` on its error.
-        return status, (name, text, attributes | {"may_have_run": True, IS_EXIT: True}), [], 0
+        return status, (name, text, attributes | {"may_have_run": True}), [], 0
 
     def crash(self, code: Any) -> None:
         """Exit the process as `sys.exit(code)` would. May be called from any thread.

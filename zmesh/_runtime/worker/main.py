@@ -22,7 +22,7 @@ from typing import Any
 
 from zmesh._base.files import aws
 from zmesh._base.log import set_route, warn
-from zmesh._base.own_work import OWN
+from zmesh._base.own_work import OWN, is_own_work
 from zmesh._core import effects as fx
 
 # Unused here, but imported now so that the forkserver loads it once for all workers.
@@ -81,6 +81,7 @@ from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import (
     CANCELLED,
+    ERROR,
     FAILED,
     INLINE,
     LOST,
@@ -594,9 +595,11 @@ class Worker:
             trim_bdb_frames(error)
             if not (self.has_terminal or error.args):
                 error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
-        elif started and isinstance(error, Exception) and not self.has_terminal and OWN not in spec.options:
-            self.debugger.after_failure(error)
+        elif started:
+            self.pause_after(error, spec)
         blob = task_errors.pack_error(error, spec.name, self.pid)
+        if is_own_work(error) and OWN not in spec.options:
+            self.recorder.ignored_errors.add(blob)
         status = RETRYABLE if spec.options.get("retry") and self._functions.retries(spec, error) else FAILED
         is_task = self.running is not None and self.actor is None
         if is_task and (not started or status == RETRYABLE or host_errors.points_to_host(error)):
@@ -607,6 +610,30 @@ class Worker:
         # exception is a frozen dataclass.
         BaseException.with_traceback(error, None)
         return status, blob, [], len(blob)
+
+    def pause_after(self, error: BaseException, spec: WorkSpec) -> None:
+        """Wait in the debugger after an exception of the user's code, if the program has asked for that."""
+        if isinstance(error, Exception) and not (self.has_terminal or OWN in spec.options or is_own_work(error)):
+            self.debugger.after_failure(error)
+
+    def record_as_failed(self, error: BaseException | str) -> None:
+        """Let monitoring show the running task as failed, although it has caught the error and will return."""
+        if self.running is None or self.actor is not None:
+            return
+        failure: tuple[int, Any]
+        if isinstance(error, str):
+            failure = ERROR, ("TaskError", f"TaskError: {error}", {})
+        else:
+            self.pause_after(error, self.running.spec)
+            failure = FAILED, task_errors.pack_error(error, self.running.spec.name, self.pid)
+
+        def record_once(running: Running, status: int, value: Any, now: float) -> None:
+            self.core.record_with(self.recorder.record)
+            if status != CANCELLED:
+                status, value = failure
+            self.recorder.record(running, status, value, now)
+
+        self.core.record_with(record_once)
 
     # Handlers for the actions that the worker's state machine requests.
 

@@ -82,7 +82,6 @@ class Replica:
         self._context.rank = ReplicaRank(rank, node_rank=node_rank, local_rank=local_rank)
         self._context.world_size = world_size
 
-    @own_work
     async def start(self, listener: Any, controller: Any, user_config: Any, path: str) -> None:
         """Construct the user's object, and start accepting requests.
 
@@ -264,7 +263,6 @@ class Replica:
         if self._retiring or self._servable is None:
             raise RetiredError(f"replica {self._context.replica_tag} is not accepting requests")
 
-    @own_work
     async def reconfigure(self, user_config: Any, previous: Any = None) -> None:
         """Call the user's `reconfigure`, unless `user_config` is None. If it fails, restore `previous`."""
         assert self._servable is not None
