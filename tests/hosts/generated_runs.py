@@ -16,6 +16,7 @@ import time
 
 import zmesh
 from zmesh import serve, tune
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 address, seed = sys.argv[1], int(sys.argv[2])
 rng = random.Random(seed)
@@ -101,12 +102,17 @@ def restart_and_kill(count):
 
 
 def lose_a_host():
-    def kill_node(number, pid):
-        os.kill(pid, signal.SIGKILL)
-        time.sleep(60)
+    (spare,) = (node["NodeID"] for node in zmesh.nodes() if "spare" in node["Resources"])
 
-    call("doomed", kill_node, 1, int(os.environ["SPARE_PID"]), resources={"spare": 1}, max_retries=seed % 2)
-    failed["doomed"] += 1 + seed % 2  # no host is left for a second attempt
+    def kill_node(number, pid):
+        if zmesh.get_runtime_context().get_node_id() == spare:
+            os.kill(pid, signal.SIGKILL)
+            time.sleep(60)
+
+    options = {"resources": {}, "scheduling_strategy": NodeAffinitySchedulingStrategy(spare, soft=True)}
+    call("doomed", kill_node, 1, int(os.environ["SPARE_PID"]), max_retries=seed % 2, **options)
+    failed["doomed"] += 1
+    done.update(["doomed"] * (seed % 2))
 
 
 @serve.deployment(num_replicas=2, ray_actor_options={"num_cpus": 0, "resources": {"kept": 0.001}})
