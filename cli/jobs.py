@@ -7,7 +7,7 @@ import shlex
 import signal
 import stat
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,13 +15,14 @@ import click
 from zmesh import _system
 from zmesh.exceptions import ConfigError, MeshError, NodeDiedError
 
-from .formatting import ago, plain, table
+from .formatting import ago, plain, size, table
 from .options import JSON, NODE, Duration
 
 if TYPE_CHECKING:
     from zmesh._jobs.client import Jobs
     from zmesh._jobs.record import Record
 
+_SILENT_BYTES_MAX = 1 << 20
 _ID = click.argument("job_id", metavar="ID")
 _SUBMIT_OPTIONS = (
     click.option(
@@ -46,8 +47,13 @@ _SUBMIT_OPTIONS = (
     click.option(
         "--working-dir",
         metavar="DIR",
-        help="Upload DIR and run the job in it. Default: the current path. A machine without a node uploads that if "
-        "the job's host lacks it.",
+        help="Run the job in a copy of DIR. Default: the current directory, copied if the job's host lacks it.",
+    ),
+    click.option(
+        "--share",
+        multiple=True,
+        metavar="DIR",
+        help="Take DIR with the job too, like those in ZMESH_SHARE. May be repeated.",
     ),
     click.option(
         "--node",
@@ -79,7 +85,19 @@ def _jobs(name: str) -> "Jobs":
 
 def _submit(jobs: "Jobs", job_name: str, words: tuple[str, ...], **options: Any) -> str:
     command = words[0] if len(words) == 1 else shlex.join(words)
-    return jobs.submit(command, name=job_name, returns_files=True, on_upload=_note, **options)
+    return jobs.submit(command, name=job_name, progress=_progress, **options)
+
+
+@contextlib.contextmanager
+def _progress(label: str, nbytes: int) -> Iterator[Callable[[int], None]]:
+    """Show a bar on a terminal. Elsewhere, only a transfer that may take a while gets a line."""
+    if nbytes < (1 if sys.stderr.isatty() else _SILENT_BYTES_MAX):
+        yield lambda done: None
+        return
+    with click.progressbar(
+        length=nbytes, label=plain(f"zmesh: {label}, {size(nbytes)}"), file=sys.stderr, width=0
+    ) as bar:
+        yield bar.update
 
 
 def _note(line: str) -> None:
@@ -166,14 +184,14 @@ def wait(job_id: str, name: str, timeout: float | None) -> None:
     sys.exit(_exit_code(record) if record.is_finished else 124)
 
 
-@job.command(short_help="Copy the files that a job has written to this machine.")
+@job.command(short_help="Download the files that a job has changed.")
 @_ID
 @NODE
 def fetch(job_id: str, name: str) -> None:
-    """Copy the files that a finished job has written into the directory that was uploaded for it.
+    """Download what a finished job has changed in its copies of your directories.
 
-    This applies to jobs from a machine without a node. Files that you have changed since are never overwritten. If this
-    machine lacks that directory, the files go into the current one.
+    If you have changed any of those files since, all of them go into a new folder, and the command exits with 1. If
+    this machine lacks the job's directory, they go into the current one.
     """
     from zmesh._jobs.client import JobNotFoundError
 
@@ -185,41 +203,41 @@ def fetch(job_id: str, name: str) -> None:
     else:
         if not record.is_finished:
             raise ConfigError(f"job {job_id} has not finished: wait for it with `zmesh job wait {job_id}`")
-        if (is_complete := _fetch(job_id, record)) is None:
+        if (is_complete := _fetch(job_id, record.attempt)) is None:
             raise MeshError(
-                f"no running host has files of job {job_id}: they were fetched already, its host is down, or it ran in "
-                "a directory of that host"
+                f"no running host has files of job {job_id}: they were fetched already, its host is down, or that host "
+                "has your very directories"
             )
         if record.exit_code != 0:
-            click.echo(f"zmesh: the job is {record.state}, so its files may be incomplete", err=True)
+            _note(f"the job is {record.state}, so its files may be incomplete")
     sys.exit(not is_complete)
 
 
-def _fetch(
-    job_id: str, record: "Record | None" = None, node: str = "", *, allows_conflicts: bool = False
-) -> bool | None:
-    """Fetch a job's files. Return whether all have arrived, or None if no host has its directory."""
-    from zmesh._api import job_files
-    from zmesh._base.plural import plural
+def _fetch(job_id: str, last_attempt: int | None = None, node: str = "") -> bool | None:
+    """Fetch a job's files. Return whether those of its last attempt are in place, or None if no host has a copy."""
+    from zmesh._base.plural import plural, some
+    from zmesh._jobs import downloads
 
-    if record is None:
-        fetched = job_files.fetch(job_id)
-    else:
-        root = record.order.upload.root if record.order.upload else ""
-        fetched = job_files.fetch(
-            job_id, record.attempt, record.order.submitted_s, node, root, has_succeeded=record.exit_code == 0
-        )
+    fetched = downloads.fetch(job_id, _progress, node, last_attempt if node else None)
     if fetched is None:
         return None
-    if fetched.files:
-        click.echo(f"zmesh: fetched {plural(fetched.files, 'file')} into {fetched.directory}", err=True)
-    for note in fetched.notes:
-        _note(note)
-    return fetched.has_all and (allows_conflicts or not fetched.has_conflicts)
+    if fetched.obstacles:
+        _note(f"none of your files was changed, because {some(fetched.obstacles)}")
+        _note(f"all that the job has written is in {fetched.directory}")
+    elif fetched.written:
+        _note(f"fetched {plural(len(fetched.written), 'file')} into {fetched.directory}")
+    if fetched.deleted:
+        _note(f"the job has deleted {some(fetched.deleted)}")
+    if not (is_last := last_attempt in (None, fetched.attempt)):
+        _note(f"these are the files of attempt {fetched.attempt + 1}, which was interrupted")
+    return is_last and not fetched.obstacles
 
 
 def _may_have_files(record: "Record") -> bool:
-    return record.order.upload is not None and bool(record.started_s or record.earlier)
+    from zmesh._jobs.record import IN_PLACE
+
+    directories = record.order.upload.directories if record.order.upload else ()
+    return any(one.state != IN_PLACE for one in directories) and bool(record.started_s or record.earlier)
 
 
 def _exit_code(record: "Record") -> int:
@@ -248,11 +266,11 @@ def stop(job_id: str, name: str) -> None:
 @NODE
 def delete(job_id: str, name: str) -> None:
     """Delete a finished job, its output and unfetched files."""
-    from zmesh._api import job_files
+    from zmesh._jobs import downloads
 
     if not (record := _jobs(name).find(job_id, delete=True)).is_finished:
         raise ConfigError(f"job {job_id} has not finished: stop it first with `zmesh job stop {job_id}`")
-    if _may_have_files(record) and (hosts := job_files.remove(job_id)):
+    if _may_have_files(record) and (hosts := downloads.remove(job_id)):
         click.echo(f"zmesh: files of the job may stay on {', '.join(hosts)}; see `zmesh leftovers`", err=True)
 
 
@@ -262,8 +280,8 @@ def delete(job_id: str, name: str) -> None:
 def run(name: str, detach: bool, **options: Any) -> None:
     """Run COMMAND as a job, stream its output, and exit with its exit code.
 
-    The job is stopped if this command is interrupted by Ctrl-C or terminated by anything other than SIGKILL. On a
-    machine without a node, the files that it writes in an uploaded directory come back when it ends.
+    The job is stopped if this command is interrupted by Ctrl-C or terminated by anything other than SIGKILL. It takes
+    the current directory with it, and what it changes there is downloaded when it ends, as by `zmesh job fetch`.
 
     \b
     zmesh run --num-cpus 4 --restarts 3 -- python train.py
@@ -287,7 +305,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
         _submit(jobs, job_id=job_id, is_followed=True, has_separate_stderr=has_separate_stderr, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
         print_output(jobs, job_id, follow=True, consume=True)
-        exit_code = _finish(job_id, jobs.wait(job_id), advice, allows_conflicts=options["working_dir"] is not None)
+        exit_code = _finish(job_id, jobs.wait(job_id), advice)
     except NodeDiedError:
         if is_remote:
             raise MeshError(
@@ -316,17 +334,23 @@ def run(name: str, detach: bool, **options: Any) -> None:
     sys.exit(exit_code)
 
 
-def _finish(job_id: str, record: "Record", advice: str, *, allows_conflicts: bool) -> int:
+def _finish(job_id: str, record: "Record", advice: str) -> int:
     """Fetch the files of a job that has ended, and return the exit code of `run`."""
+    from zmesh._jobs.record import EMPTY
+
     exit_code = _exit_code(record)
-    if _may_have_files(record) and record.started_s:
-        is_complete = _fetch(job_id, record, record.node, allows_conflicts=allows_conflicts)
-        if is_complete is None:
-            click.echo("zmesh: any files that the job has written stay on its host", err=True)
-        elif not is_complete:
-            click.echo(f"zmesh: not all of the job's files are in place; {advice}", err=True)
-            exit_code = exit_code or 1
-    return exit_code
+    if not (_may_have_files(record) and record.started_s and record.order.upload):
+        return exit_code
+    try:
+        is_complete = _fetch(job_id, record.attempt, record.node)
+    except NodeDiedError:
+        raise
+    except MeshError as error:
+        _note(f"{error}; {advice}")
+        return exit_code or 1
+    if exit_code and is_complete and any(one.state == EMPTY for one in record.order.upload.directories):
+        _note(f"the job had no files of {record.order.upload.root}, which is never shared: use a subdirectory")
+    return exit_code or int(is_complete is False)
 
 
 def _has_input() -> bool:

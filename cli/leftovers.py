@@ -2,6 +2,8 @@
 
 import shlex
 import sys
+from collections.abc import Callable
+from typing import Any
 
 import click
 
@@ -13,34 +15,46 @@ from .options import NODE
 
 @click.command(short_help="List the files of tasks that stayed on their hosts.")
 @NODE
-@click.option("--remove", is_flag=True, help="Delete the files, except those of running programs, jobs and actors.")
+@click.option("--remove", is_flag=True, help="Delete the files, except those of running tasks, jobs and actors.")
 def leftovers(name: str, remove: bool) -> None:
-    """List the files that tasks wrote in a copy of a directory, and that have not come back to their program.
+    """List the files that jobs and tasks wrote in a copy of a directory, and that nobody has fetched.
 
-    Such files are too large, belong to a program that was killed or is still running, or are in a working_dir. They are
-    never deleted automatically. Each line has a file's size and HOST:PATH. Without a node, only this host is searched.
+    They are never deleted automatically. Each line has a file's size and HOST:PATH. Without a node, only this host is
+    searched.
 
     With --remove, the lines name the files that were deleted.
 
     Exits with 1 if a host could not be searched.
     """
-    import zmesh
-    from zmesh._api import leftovers as search
+    from zmesh._api import internal, job_files
 
+    problems: list[str] = []
     try:
-        zmesh.init("auto" if name == "default" else name)
+        internal.init_for_any_python("auto" if name == "default" else name)
     except NotRunningError:
         if name != "default":
             raise
         click.echo("zmesh: no node is running here, so only this host is searched", err=True)
-        rows, problems = search.on_this_host(), list[str]()
-        remaining = search.on_this_host(remove=True) if remove else rows
+        managers, names = dict[str, Any](), dict[str, str]()
     else:
-        rows, problems = search.in_mesh()
-        remaining, problems = search.in_mesh(remove=True) if remove else (rows, problems)
-        names = ", ".join(sorted({node["NodeManagerHostname"] for node in zmesh.nodes() if node["Alive"]}))
+        from zmesh._jobs.downloads import all_managers
+
+        managers, names = all_managers()
         notice = "Hosts whose nodes are stopped are not searched: run `zmesh leftovers` there"
-        click.echo(plain(f"zmesh: the mesh has the hosts {names}. {notice}"), err=True)
+        click.echo(plain(f"zmesh: the mesh has the hosts {', '.join(sorted({*names.values()}))}. {notice}"), err=True)
+
+    def everywhere(function: Callable[[], Any]) -> list[Any]:
+        from zmesh._jobs import hosts
+
+        results, errors = hosts.ask(managers, function)
+        silent = names.keys() - results.keys()
+        problems.extend(f"{names[node]} was not searched: {errors.get(node, 'no reply')}" for node in silent)
+        return sorted({row for listed in (*results.values(), function()) for row in listed or ()})
+
+    rows = remaining = everywhere(job_files.list_leftovers)
+    if remove:
+        everywhere(job_files.remove_leftovers)
+        remaining = everywhere(job_files.list_leftovers)
     kept = {(host, path) for host, path, _ in remaining} if remove else set()
     for host, path, nbytes in rows:
         if (host, path) not in kept:
@@ -58,6 +72,6 @@ def leftovers(name: str, remove: bool) -> None:
         click.echo(plain(f"To remove all:    zmesh leftovers --remove{node}"), err=True)
     elif not problems:
         click.echo("no files of tasks were found", err=True)
-    for problem in problems:
+    for problem in sorted({*problems}):
         click.echo(f"zmesh: {problem}", err=True)
     sys.exit(1 if problems else 0)

@@ -247,11 +247,11 @@ def test_imports_follow_the_ranks():
 
 def test_the_package_of_project_files_is_used_through_its_interface():
     package = "zmesh._runtime.files"
-    roles = "cache driver host_tasks jobs missing node sender tasks worker"
+    roles = "cache changes driver jobs leftovers missing node sender tasks worker"
     used = {
         name for module in FILES if not within(module, package) for name in imports(module) if within(name, package)
     }
-    assert sorted(used) == [f"{package}.{role}" for role in roles.split()]
+    assert sorted({name.split(".")[3] for name in used}) == roles.split()
 
 
 def test_libraries_do_not_use_the_session():

@@ -15,7 +15,7 @@ from zmesh._jobs import log_directory, record_files, streams
 from zmesh._jobs.job_table import JobTable
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
 from zmesh._jobs.manager import JobManager
-from zmesh._jobs.record import Order, Record, Upload
+from zmesh._jobs.record import SENT, Directory, Order, Record, Upload
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._options import job_directories
 from zmesh._replication.record import CANCELLED, EXITED, LOST
@@ -76,11 +76,10 @@ def test_the_settings_that_format_2_keeps_in_variables_and_metadata_become_field
         "true",
         environment={"USER": "me"},
         metadata={"team": "a"},
-        script_checksums={"run.sh": 7},
         runtime_env={"pip": ["six"]},
         is_env_for_tasks=True,
         has_ray_semantics=True,
-        upload=Upload("/project", ["/data"], None),
+        upload=Upload("/project", [], [Directory("/project", SENT)], is_packaged=True),
         is_followed=True,
         has_separate_stderr=True,
     )

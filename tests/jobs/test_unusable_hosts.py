@@ -1,6 +1,5 @@
 """Jobs in a mesh with a host that is alive but broken, outdated or out of sync."""
 
-import math
 import os
 import signal
 
@@ -9,7 +8,6 @@ import pytest
 import zmesh
 from tests.mesh.nodes import nodes_in
 from tests.until import until
-from zmesh._jobs import outdated_scripts
 from zmesh._jobs.client import Jobs
 from zmesh._replication.record import ranked
 
@@ -64,18 +62,3 @@ def test_a_host_that_cannot_start_its_job_manager_does_not_block_jobs(defect, tm
             until(lambda: f"{broken.id} cannot start a job manager" in jobs.find(job_led_by[healthy.id]).why)
             marker.unlink()
             until(lambda: jobs.find(job_led_by[healthy.id]).state == "SUCCEEDED")
-
-
-def test_an_outdated_script_is_reported_even_if_not_all_checksums_fit(tmp_path, monkeypatch):
-    monkeypatch.setattr(outdated_scripts, "SCRIPTS_MAX", 10)
-    for number in range(20):
-        (tmp_path / f"{number:080}.py").touch()
-    (tmp_path / "run.sh").write_text("new")
-    (tmp_path / "huge.sql").write_bytes(bytes(outdated_scripts.FILE_BYTES_MAX + 1))
-    submitted = outdated_scripts.checksums(str(tmp_path), "sh run.sh <huge.sql")
-    assert len(submitted) == 10
-    assert "huge.sql" not in submitted
-    assert outdated_scripts.warning(str(tmp_path), submitted, math.inf) == ""
-    (tmp_path / "run.sh").write_text("old")
-    assert "run.sh on" in outdated_scripts.warning(str(tmp_path), submitted, math.inf)
-    assert outdated_scripts.warning(str(tmp_path), submitted, 0.0) == ""  # edited after the submission

@@ -1,5 +1,6 @@
 """What a release has left on a host is still found, kept and reused."""
 
+import contextlib
 import json
 import os
 import stat
@@ -11,7 +12,9 @@ import pytest
 from tests.releases.host_fixtures import FIXTURES
 from zmesh._install import build, nodes
 from zmesh._jobs import record_files
-from zmesh._runtime.files import cache, copies, host_tasks, job_copies
+from zmesh._runtime.files import cache, changes, leftovers
+from zmesh._runtime.files.jobs import copies
+from zmesh._runtime.files.jobs.placing import Download
 
 STATE = "home/.local/state/zmesh/a"  # recorded since 0.5.0
 
@@ -34,15 +37,15 @@ def host(request, tmp_path, monkeypatch):
 
 
 def listed():
-    return sorted(Path(path).read_text().strip() for path, _ in host_tasks.leftovers()[1])
+    return sorted(Path(path).read_text().strip() for _, path, _ in leftovers.list_leftovers())
 
 
 def test_the_files_of_tasks_and_jobs_survive_eviction_until_they_are_removed(host):
-    for folder in ("", copies.PROJECTS):
+    for folder in ("", changes.PROJECTS):
         cache.Cache(os.path.join(cache.cache_root(), folder), 0).get("work-0", os.mkdir)
     has_jobs = (host / STATE).exists()
     assert listed() == ["job", "killed", *["unfetched"] * has_jobs, "working_dir"]
-    host_tasks.remove_leftovers(())
+    leftovers.remove_leftovers()
     assert list(host.rglob("out.txt")) == []
 
 
@@ -53,10 +56,17 @@ def test_the_record_of_a_job_leads_to_its_unfetched_files(host, monkeypatch):
     )
     (job,) = [record for record in record_files.RecordFiles("").load() if not record.deleted]
     assert (job.order.name, job.exit_code, job.output) == ("unfetched", 0, b"written\n")
-    ((attempt, copy, directory, sent),) = job_copies.find(job.job_id)
-    assert (attempt, directory, list(sent)) == (0, "/tmp/home/project", ["input.txt"])
-    assert job_copies.awaits_fetch(copy)
-    assert Path(copy, "out.txt").read_text() == "unfetched\n"
+    outcome = copies.find(job.job_id)
+    assert (outcome.attempt, outcome.root, job.order.upload.root) == (0, "/tmp/home/project", "/tmp/home/project")
+    assert copies.awaits_fetch(outcome.copy)
+    (change,) = outcome.changes
+    (project := host / "project").mkdir()
+    with contextlib.ExitStack() as cleanup:
+        download = Download(outcome, str(project), cleanup)
+        download.append(change, *copies.read(outcome.copy, [(change.name, change.metadata, 0, change.metadata.size)]))
+        assert list(download.obstacles()) == []
+        download.apply()
+    assert {path.name: path.read_text() for path in project.iterdir()} == {"out.txt": "unfetched\n"}
 
 
 def test_an_installed_environment_is_reused_and_keeps_its_archives(host, monkeypatch):

@@ -9,6 +9,7 @@ import os
 import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
 
@@ -17,13 +18,14 @@ from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh._jobs import environment as job_environment
-from zmesh._jobs import outdated_scripts
-from zmesh._jobs.manager import ensure_manager, find_manager
-from zmesh._jobs.record import Order, Record, Upload
+from zmesh._jobs import uploads
+from zmesh._jobs.hosts import Progress, find_manager, no_progress
+from zmesh._jobs.manager import ensure_manager
+from zmesh._jobs.record import Order, Record
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
-from zmesh._options.limits import SHARE_VARIABLE, is_amount, is_text
+from zmesh._options.limits import is_amount, is_text
 from zmesh._replication.peers import START_TIMEOUT_S
 from zmesh._replication.record import COPIES, PENDING, merged, ranked
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
@@ -59,8 +61,8 @@ class Jobs:
         excludes: Sequence[str] = (),
         runtime_env: Mapping[str, Any] | None = None,
         first_node: str = "",
-        returns_files: bool = False,
-        on_upload: Callable[[str], None] = lambda line: None,
+        share: Sequence[str] = (),
+        progress: Progress = no_progress,
         is_followed: bool = False,
         has_separate_stderr: bool = False,
     ) -> str:
@@ -72,22 +74,21 @@ class Jobs:
             name: A name for job lists.
             restarts: Maximum number of restarts after a failure of its host.
             num_cpus: CPUs to reserve.
-            working_dir: A directory to upload and run in. With None, the job runs in this program's current directory,
-                which must exist on its host.
+            working_dir: The directory to take and run in, always as a copy. By default, that is the current one. With a
+                `runtime_env`, it is sent in the job's package, and nothing comes back.
             environment: Variables to add to this program's environment. They are sent even if they are credentials.
             metadata: Strings to store with the job.
             resources: Other resources to reserve: {"GPU", "memory" or a custom name: amount}.
             excludes: Patterns of files in `working_dir` to leave out.
             runtime_env: The validated environment from which `working_dir`, `excludes` and `environment` were taken.
             first_node: ID of the node for its first attempt. By default, any node with free resources is chosen.
-            returns_files: On a remote client, keep what the job writes for `job_files.fetch`, and upload the current
-                directory if a host lacks it.
-            on_upload: Called with a description of that upload.
+            share: Further directories to take, besides those in ZMESH_SHARE.
+            progress: Shows the progress of the upload.
             is_followed: Keep all output until `streams` has read it.
             has_separate_stderr: Let `streams` tell stderr from stdout. The order between the two is then inexact.
 
         Raises:
-            ConfigError: An argument is invalid, or the directory is unreadable or too large.
+            ConfigError: An argument is invalid, or a directory is unreadable or too large.
             MeshError: No host accepted the job.
         """
         if not is_text(command) or not command.strip():
@@ -97,11 +98,10 @@ class Jobs:
                 raise ConfigError(f"{key} of a job must be a non-negative number; got {amount!r}")
         check_integer("restarts", restarts, 0, INT32_MAX)
         check_variables(environment)
-        package = _pack(working_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
-        checksums = outdated_scripts.checksums(os.getcwd(), command) if working_dir is None else {}
-        upload = None
-        if returns_files and internal.node_info().relay:
-            package, upload = _for_return(command, working_dir, package, on_upload)
+        # In Ray's API, a job has only the files of its runtime environment.
+        takes_directories = runtime_env is None or not (working_dir or internal.has_ray_semantics())
+        packed_dir = None if takes_directories else working_dir
+        package = _pack(packed_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
         job_id = check_id(job_id) if job_id else new_id()
         own_node = internal.node_info().id
         versions = cluster.python_versions()
@@ -123,15 +123,15 @@ class Jobs:
             runtime_env=json.loads(json.dumps(runtime_env or {})),  # the job's programs receive it as JSON
             is_env_for_tasks=runtime_env is not None and job_environment.applies_to_tasks(runtime_env),
             has_ray_semantics=runtime_env is not None and internal.has_ray_semantics(),
-            script_checksums=checksums,
-            upload=upload,
             is_followed=is_followed,
             has_separate_stderr=has_separate_stderr,
             metadata=dict(metadata),
             python=python,
         )
+        if takes_directories:
+            order = replace(order, upload=uploads.upload(order, live_nodes, working_dir, share, progress))
         record = Record(order, why="waiting to be scheduled")
-        if first_node in live_nodes:
+        if first_node in live_nodes and not (order.upload and first_node in order.upload.unfit):
             record = record.changed(node=first_node, why="starting")
         _hand_to_manager(record, live_nodes)
         return job_id
@@ -296,25 +296,6 @@ class Jobs:
     @staticmethod
     def _live_nodes() -> list[str]:
         return list(cluster.python_versions())
-
-
-def _for_return(
-    command: str, working_dir: str | None, package: bytes, on_upload: Callable[[str], None]
-) -> tuple[bytes, Upload | None]:
-    """Return a job's package and its upload, which is None if it is to run at the current path."""
-    from zmesh._api import job_files
-
-    if working_dir is not None:
-        root, needs, directories = os.path.abspath(working_dir), None, []
-    else:
-        root, needs = os.getcwd(), job_files.needs_of(command)
-        if not job_files.should_upload(root, command):
-            return package, None
-        selection = job_files.select(root, job_files.scripts_of(command))
-        on_upload(job_files.describe_upload(root, selection))
-        package, directories = archives.pack(selection.files)[1], selection.directories
-    shared = job_files.shared_paths(root, os.environ.get(SHARE_VARIABLE, ""))
-    return job_files.with_layout(package, root, directories), Upload(root, shared, needs)
 
 
 def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any], *, as_ray: bool) -> bytes:

@@ -125,11 +125,14 @@ class JobTable(ReplicatedTable[Record]):
         super()._lead(job_id, members, free, now)
 
     def _choose_host(self, record: Record, hosts: list[str], free: dict[str, dict[str, float]]) -> str:
-        return reserve(record.order.needs, hosts, free)
+        unfit = record.order.upload.unfit if record.order.upload else ()
+        return reserve(record.order.needs, [node for node in hosts if node not in unfit], free)
 
     def _on_unplaced(self, record: Record, members: Mapping[str, Member]) -> None:
         self.unplaced.append(record)
         why = _pending_reason(record.order.needs, [member.total for member in members.values()])
+        if record.order.upload and members.keys() & record.order.upload.unfit:
+            why += ", and with room for its files"
         why += "".join(f"; node {node} cannot start a job manager: see its log" for node in self._unusable[:1])
         if why != record.why:
             self.records[record.id] = record.changed(why=why)

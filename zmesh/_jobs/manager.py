@@ -9,6 +9,7 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,11 +17,12 @@ from zmesh import _system, actor
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._api.observer import Observer, publish
-from zmesh._jobs import streams
+from zmesh._jobs import directories, streams
 from zmesh._jobs.backlogs import backlogs_of
+from zmesh._jobs.hosts import NAMESPACE, find_manager, manager_name
 from zmesh._jobs.job_table import JobTable
 from zmesh._jobs.log_directory import create_log_directory, evict_files, job_of_file, log_name, restore_log_directory
-from zmesh._jobs.record import OUTPUT_BYTES_MAX, Record, monitoring_row
+from zmesh._jobs.record import OUTPUT_BYTES_MAX, Chunk, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.runner import TERMINATE_GRACE_S, JobRunner, NoStore
 from zmesh._options.job_directories import FILES_SUFFIX, remove_unless_held
@@ -28,13 +30,11 @@ from zmesh._replication.peers import NOT_READY, Peers, poll
 from zmesh._replication.record import COPIES, Run
 from zmesh._replication.table import SyncReply
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.exceptions import ActorDiedError, ActorNotFoundError, GetTimeoutError, MeshError
+from zmesh.exceptions import ActorDiedError, GetTimeoutError, MeshError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-# Actors in a namespace that starts with "_" do not keep their host alive. A manager need not: its state is replicated.
-NAMESPACE = "_zmesh"
 POLL_INTERVAL_S = 1.0  # the pause between steps when idle
 BUSY_INTERVAL_S = 0.1  # the pause between steps while a reply is pending
 MIN_INTERVAL_S = 0.005  # the first pause after an event; it doubles with each step
@@ -93,6 +93,7 @@ class JobManager:
         self._unplaced: list[Record] = []
         internal.watch_backlog(self._backlogs)
         threading.Thread(target=self._step_forever, daemon=True).start()
+        threading.Thread(target=directories.keep_contents, args=(self._me, self._manifests), daemon=True).start()
 
     # Remote methods.
 
@@ -145,6 +146,10 @@ class JobManager:
         streams.rotate(self._log_path(run), start)
         return streams.read(self._log_path(run), start, READ_BYTES_MAX)
 
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Run a function on this host; see hosts.py. It must be idempotent, and wait for no other manager."""
+        return function(*args)
+
     def __zmesh_save__(self) -> None:
         """If this host is leaving, delay it until its runs have exited and the other hosts have their records."""
         if self._has_handed_over or get_runtime_context().leaving_in() is None:
@@ -160,6 +165,11 @@ class JobManager:
 
     def _log_path(self, run: Run) -> str:
         return os.path.join(self._log_directory, log_name(*run))
+
+    def _manifests(self) -> list[Chunk]:
+        with self._changed:
+            uploads = [record.order.upload for record in self._table.records.values() if not record.is_finished]
+        return [upload.manifest for upload in uploads if upload and upload.manifest]
 
     def _wake(self) -> None:
         self._is_step_requested = True
@@ -272,7 +282,9 @@ class JobManager:
                 if now > local_run.created_s + PENDING_NOTICE_S:
                     record = self._table.records.get(run.id)
                     has_pip = record is not None and "pip" in record.order.runtime_env
-                    self._table.on_waiting(run, f"waiting for {'pip, or for ' * has_pip}free CPUs on its host")
+                    has_files = record is not None and bool(record.order.upload and record.order.upload.manifest)
+                    causes = "pip, or for " * has_pip + "its files, or for " * has_files
+                    self._table.on_waiting(run, f"waiting for {causes}free CPUs on its host")
                 return
             if isinstance(pid_or_error, ActorDiedError) and pid_or_error.may_have_run:
                 del self._runs[run]  # the command may have started, so the next step treats the attempt as lost
@@ -320,19 +332,6 @@ class JobManager:
 def _job_of(pid: int) -> str:
     """Return the ID of the job that a local process belongs to, including child processes, or ""."""
     return _system.initial_environment(pid).get(_JOB_ID_VARIABLE, b"").decode()
-
-
-def manager_name(node: str) -> str:
-    """Return the actor name of a host's job manager."""
-    return f"jobs on {node}"
-
-
-def find_manager(node: str) -> Any:
-    """Return the job manager of a host, or None if it has none."""
-    try:
-        return actor.get_actor(manager_name(node), NAMESPACE)
-    except ActorNotFoundError:
-        return None
 
 
 def ensure_manager(node: str, timeout_s: float | None = None) -> Any:

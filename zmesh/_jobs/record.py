@@ -1,6 +1,6 @@
 """Job records. Their fields are stored in files by name, so a change needs a step in upgrade.py."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any, NamedTuple, Self
 
@@ -11,34 +11,65 @@ TAIL_BYTES = 2000  # how much recent output is reported to monitoring
 OUTPUT_BYTES_MAX = 64 * 1024  # how much recent output is replicated with the record
 
 
-class Upload(NamedTuple):
-    """The directory that a remote client has sent with a job, and into which it may fetch what the job writes.
+# How a job gets a directory. These values are stored.
+SENT = "sent"
+IN_PLACE = "in place"  # every host that could run it had the very directory
+EMPTY = "empty"  # the job was submitted in a directory that is never shared, such as a home directory
+
+Chunk = tuple[str, int]  # (digest, size); see _runtime/files/jobs/manifest.py
+
+
+class Directory(NamedTuple):
+    """A directory of a job. A host that has the very directory uses it, and any other gets a copy.
 
     Attributes:
-        root: Its path on the client.
-        shared: The client's shared directories.
-        needs: The other arguments of `job_files.lacks` if the job should run at `root` wherever it can, else None.
+        state: SENT, IN_PLACE or EMPTY.
+        is_named: Whether the user has named it, or one above it.
+        stamp: Its inode and ctime, or nothing if it is always copied.
+        hosts: The names of the hosts that had it when the job was submitted.
+    """
+
+    path: str
+    state: str
+    is_named: bool = False
+    stamp: Sequence[int] = ()
+    hosts: Sequence[str] = ()
+
+
+class Upload(NamedTuple):
+    """The directories that a job takes with it, by their paths on the submitting machine.
+
+    Attributes:
+        root: The one in which it runs.
+        named: The value of ZMESH_SHARE for its programs.
+        aliases: The real paths of those that were named through symbolic links.
+        manifest: The list of the files that were sent, if any.
+        unfit: The IDs of the nodes that had no room for them.
+        is_packaged: Whether the files are in the order's package instead, as up to format 3.
     """
 
     root: str
-    shared: list[str]
-    needs: tuple[Sequence[str], bool] | None
+    named: Sequence[str]
+    directories: Sequence[Directory]
+    aliases: Mapping[str, str] = {}
+    manifest: Chunk | None = None
+    unfit: Sequence[str] = ()
+    is_packaged: bool = False
 
 
 @dataclass(slots=True, frozen=True)
 class Order(ReplicatedOrder):
-    """The immutable specification of a job. Its `package` is a zip archive of the uploaded files, if there are any.
+    """The immutable specification of a job. Its `package` is a zip archive of the files of `runtime_env`, if any.
 
     Attributes:
         num_cpus: CPUs to reserve while it runs.
         resources: Other resources to reserve: {"GPU", "memory" or a custom name: amount}.
-        directory: The working directory if `package` is b"". It must exist on the job's host.
+        directory: The one in which it was submitted.
         environment: Its environment variables. The paths in them refer to the host `home`.
         runtime_env: Its validated runtime environment.
         is_env_for_tasks: Whether `runtime_env` also applies to the job's tasks.
         has_ray_semantics: Whether it was submitted through Ray's interface by a program with Ray's semantics.
-        script_checksums: {name: checksum} of the scripts in `directory` on the submitting host.
-        upload: Set if a remote client may fetch its files.
+        upload: Its directories, unless it has the `working_dir` of a runtime environment, or Ray's semantics.
         is_followed: Whether a client prints the whole log, so that what it has not read must be kept.
         has_separate_stderr: Whether the log records which parts came from stderr.
         python: The minor Python version of the hosts that may run it, or "" for any.
@@ -53,7 +84,6 @@ class Order(ReplicatedOrder):
     runtime_env: dict[str, Any] = field(default_factory=dict)
     is_env_for_tasks: bool = False
     has_ray_semantics: bool = False
-    script_checksums: dict[str, int] = field(default_factory=dict)
     upload: Upload | None = None
     is_followed: bool = False
     has_separate_stderr: bool = False
@@ -67,7 +97,7 @@ class Order(ReplicatedOrder):
 
     def without_payload(self) -> Self:
         """Return the order without its large fields."""
-        return replace(self, package=None, environment={}, runtime_env={}, script_checksums={})
+        return replace(self, package=None, environment={}, runtime_env={})
 
     def without_variables(self) -> Self:
         """Return the order without the values of environment variables, which a finished job no longer needs."""

@@ -15,7 +15,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from zmesh._base.log import warn
-from zmesh._jobs.record import Attempt, Order, Record, Upload
+from zmesh._jobs.record import Attempt, Directory, Order, Record, Upload
 from zmesh._jobs.upgrade import FORMAT, upgrade
 from zmesh.lifecycle import STOPPED_FILE, _job_folders
 from zmesh.util.checkpoint import Store
@@ -154,7 +154,7 @@ class RecordFiles:
         # The state is first, or a crash could leave an unfinished job without its variables.
         self._states.save(name, _fields(record) | {"earlier": [tuple(attempt) for attempt in record.earlier]})
         if previous is None or previous.order != record.order:  # an order is large, and rarely changes
-            upload = record.order.upload and tuple(record.order.upload)
+            upload = record.order.upload and _upload_fields(record.order.upload)
             self._orders.save(name, _fields(record.order) | {"format": FORMAT, "upload": upload})
         self._saved[name] = record
 
@@ -171,7 +171,12 @@ def _fields(part: Order | Record) -> dict[str, Any]:
     return {field.name: getattr(part, field.name) for field in fields(part) if field.name != "order"}
 
 
+def _upload_fields(upload: Upload) -> dict[str, Any]:
+    return upload._asdict() | {"directories": [tuple(directory) for directory in upload.directories]}
+
+
 def _record_of(order: dict[str, Any], state: dict[str, Any]) -> Record:
-    upload = order.pop("upload", None)
+    if upload := order.pop("upload", None):
+        upload = Upload(**upload | {"directories": [Directory(*row) for row in upload["directories"]]})
     earlier = tuple(Attempt(*attempt) for attempt in state.pop("earlier", ()))
-    return Record(Order(**order, upload=upload and Upload(*upload)), **state, earlier=earlier)
+    return Record(Order(**order, upload=upload), **state, earlier=earlier)

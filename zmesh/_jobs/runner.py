@@ -3,26 +3,23 @@
 import contextlib
 import io
 import os
-import re
 import select
-import shlex
 import signal
 import sys
 import tempfile
 import time
 import zipfile
-from pathlib import Path
 
 from zmesh import _system
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._api.internal import node_variables, with_local_stand_in
+from zmesh._jobs import directories, streams
 from zmesh._jobs import environment as job_environment
-from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import Order
 from zmesh._options.job_directories import hold, suffix_for
-from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._options.limits import JOB_NAMESPACES_VARIABLE
 from zmesh._options.variables import GPUS, credentials, portable
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
@@ -52,6 +49,7 @@ class JobRunner:
         self._pidfd = -1  # becomes readable once the command has exited
         self._log = ""
         self._rotates = True
+        self._cleanup = contextlib.ExitStack()
         self._pipes: list[int] = []  # its stdout, and its stderr if that is kept separate
 
     def start(self, order: Order, node: str, name: str, log: str, attempt: int = 0) -> int:
@@ -63,36 +61,23 @@ class JobRunner:
 
         Raises:
             OSError: Its working directory does not exist.
+            MeshError: This host cannot get its files.
         """
         environment = _variables(order, node, name)
-        directory, command = "", order.command
-        if order.upload is not None and order.package:
-            from zmesh._api import job_files
-
-            root, shared, needs = order.upload
-            if needs is None or job_files.lacks(root, *needs):
-                directory = job_files.create(order.id, attempt, order.package, root)
-                if job_files.lacks(root, (), True):
-                    command = _with_paths_of_copy(command, root, directory)
-                if SHARE_VARIABLE in environment:
-                    environment[SHARE_VARIABLE] = _shared_here(shared, root, directory)
-        elif order.package:
-            directory = _unpack(order.package, log)
-        is_in_place = not directory
-        directory = job_environment.enter(environment, directory, order)
+        package = b"" if order.upload and order.upload.is_packaged else order.package
+        directory = job_environment.enter(environment, _unpack(package, log) if package else "", order)
+        command, environment["PWD"] = ["/bin/sh", "-c", order.command], directory
+        if order.upload is not None:
+            command, directory = directories.prepare(order, order.upload, node, attempt, environment, self._cleanup)
         os.chdir(directory)
-        environment["PWD"] = directory
         pipes = [os.pipe() for _ in range(2 if order.has_separate_stderr else 1)]
         self._log, self._pipes = log, [reader for reader, _ in pipes]
         # The output of `zmesh run` must be complete, so the manager rotates its log as the client reads it.
         self._rotates = not order.is_followed
         stdout, stderr = pipes[0][1], pipes[-1][1]
-        if order.home != node and is_in_place:
-            warning = outdated_scripts.warning(directory, order.script_checksums, order.submitted_s)
-            os.write(stderr, os.fsencode(warning))
         self._pid = os.posix_spawn(
-            "/bin/sh",
-            ["sh", "-c", command],
+            command[0],
+            command,
             environment,
             file_actions=[
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
@@ -121,6 +106,7 @@ class JobRunner:
             with contextlib.suppress(ProcessLookupError):
                 _system.signal_group(self._pid, signal.SIGKILL)
         exit_code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(lost_output)
+        self._cleanup.close()
         return exit_code if exit_code >= 0 else 128 - exit_code
 
     def lend(self, ended: list[ObjectRef[int]]) -> None:
@@ -166,6 +152,7 @@ def _variables(order: Order, node: str, name: str) -> dict[str, str]:
         submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
         address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
         environment = of_node | submitted | {"RAY_ADDRESS": address}
+    environment.pop(JOB_NAMESPACES_VARIABLE, None)  # of a job that has submitted this one
     environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.id}
     if order.resources.get("GPU"):  # expose only the reserved GPUs
         environment = {key: value for key, value in environment.items() if key not in GPUS}
@@ -187,24 +174,6 @@ def _unpack(package: bytes, log: str) -> str:
             os.chmod(path := archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
             os.utime(path, (uploaded_s, uploaded_s))
     return directory
-
-
-def _with_paths_of_copy(command: str, root: str, copy: str) -> str:
-    """Redirect the absolute paths in a command line from a directory that this host lacks to its copy."""
-    if shlex.quote(copy) != copy:  # its quoting would depend on that of each word
-        return command
-    return re.sub(rf"""(?<![^\s'"=<>(]){re.escape(root)}(?![^\s'"/;&|)])""", copy, command)
-
-
-def _shared_here(shared: list[str], root: str, copy: str) -> str:
-    """Translate a client's shared directories for a job that runs in a copy of `root`. Omit those that are missing."""
-    paths = []
-    for path in map(Path, shared):
-        if path.is_relative_to(root):
-            paths.append(Path(copy, path.relative_to(root)))
-        else:
-            paths.append(Path(copy) if Path(root).is_relative_to(path) else path)
-    return os.pathsep.join(dict.fromkeys(filter(os.path.isdir, map(str, paths))))
 
 
 def _head_address(node: str) -> str:

@@ -7,8 +7,9 @@ import json
 from typing import Any, ClassVar
 
 from zmesh._base.formats import check_format
+from zmesh._jobs.record import SENT
 
-FORMAT = 3
+FORMAT = 4
 
 
 class _Format1:
@@ -48,6 +49,8 @@ def upgrade(
     check_format(version, FORMAT, what)
     if version < 3:
         _unpack_settings(order_fields)
+    if version < 4:
+        _describe_directories(order_fields)
     return order_fields, {name: value for name, value in state_fields.items() if name != "order"}
 
 
@@ -56,7 +59,7 @@ def _unpack_settings(order: dict[str, Any]) -> None:
     variables = order["environment"] = dict(order["environment"])
     metadata = order["metadata"] = dict(order["metadata"])
     order["id"] = order.pop("job_id")
-    order["script_checksums"] = json.loads(variables.pop("_ZMESH_JOB_SCRIPTS", "{}"))
+    variables.pop("_ZMESH_JOB_SCRIPTS", None)
     runtime = json.loads(variables.pop("ZMESH_JOB_RUNTIME_ENV", "{}"))
     order["runtime_env"] = runtime.get("runtime_env", {})
     order["is_env_for_tasks"] = runtime.get("for_tasks", False)
@@ -66,3 +69,10 @@ def _unpack_settings(order: dict[str, Any]) -> None:
     metadata.pop("zmesh.returns_files", None)  # the same as the root of the upload
     if upload := variables.pop("ZMESH_JOB_COPY", None):
         order["upload"] = tuple(json.loads(upload))
+
+
+def _describe_directories(order: dict[str, Any]) -> None:
+    """Up to format 3, an upload is one directory, whose files are in the package."""
+    order.pop("script_checksums", None)
+    if upload := order.get("upload"):
+        order["upload"] = {"root": upload[0], "named": [], "directories": [(upload[0], SENT)], "is_packaged": True}

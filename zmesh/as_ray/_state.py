@@ -11,7 +11,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._base.validation import as_integer
-from zmesh._jobs.manager import manager_name
+from zmesh._jobs.hosts import manager_name
 from zmesh._options.limits import HEAD_RESOURCE
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import INLINE, STORED

@@ -11,7 +11,7 @@ $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, ow
     <any>.lock          locked by every worker that uses the entry; contains the entry's size once the build is done
     unlocked/           contains the entries if the file system does not support locks
 
-A copy in which tasks have written files is never evicted, and does not count towards the size limit; see copies.py.
+A copy in which tasks have written files is never evicted, and does not count towards the size limit; see changes.py.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ import stat
 from collections.abc import Callable, Iterator
 
 from zmesh._base.dataclass import dataclass
-from zmesh._runtime.files.copies import MAKING, RECORD, WORK, holds_data
+from zmesh._runtime.files.changes import MAKING, RECORD, WORK, holds_data
 from zmesh.exceptions import MeshError, RuntimeEnvError
 
 # Above this cache size, unused entries are evicted, least recently used first. Ray has the same limit.
@@ -75,7 +75,7 @@ class Cache:
         path = os.path.join(self._root, name)
         try:
             if name not in self._used:
-                self._open_root()
+                self.open_root()
                 try:
                     self._used[name] = self._use(name, path, build)
                 except _NoLocksError:
@@ -117,7 +117,8 @@ class Cache:
                     _delete(folder)
         return os.path.join(os.readlink(link), name)
 
-    def _open_root(self) -> None:
+    def open_root(self) -> None:
+        """Create the directory if necessary, and raise RuntimeEnvError if another user could write to it."""
         for directory in (os.path.dirname(self._root), self._root):  # the parent may be a cache too
             os.makedirs(directory, mode=0o700, exist_ok=True)
         info = os.lstat(self._root)

@@ -5,9 +5,9 @@ import os
 
 def has_job_files(copy: bytes) -> bool:
     """Return whether a submitted command has left files that have yet to be fetched."""
-    from zmesh._runtime.files import job_copies
+    from zmesh._runtime.files.jobs import copies
 
-    return job_copies.awaits_fetch(os.fsdecode(copy))
+    return copies.awaits_fetch(os.fsdecode(copy))
 
 
 def has_task_files(copy: bytes) -> bool:

@@ -46,7 +46,7 @@ class Plan:
         self.kept: list[str] = []
         self.mount_points = [*filter(self.is_mounted, targets.values())]
         own = [
-            *_own_paths([*targets, next(iter(order.paths))]),
+            *own_paths([*targets, next(iter(order.paths))]),
             *share.installed,
             os.path.dirname(place),
             order.cache_root,
@@ -66,7 +66,7 @@ class Plan:
         return any(is_below(real, root) for root in self._roots)
 
 
-def _own_paths(in_use: list[str]) -> Iterator[str]:
+def own_paths(in_use: list[str]) -> Iterator[str]:
     """Yield the directories from which this host's workers run."""
     for prefix in (sys.prefix, sys.base_prefix):
         yield from environment_paths(prefix, in_use)
@@ -94,7 +94,7 @@ def start(plan: Plan, cleanup: contextlib.ExitStack) -> tuple[socket.socket, lis
     os.makedirs(plan.place, 0o700, exist_ok=True)
     added: dict[str, list[str]] = {}
     for target in plan.targets:
-        if (base := _base_of(target, cleanup)) != target:
+        if (base := base_of(target, cleanup)) != target:
             added.setdefault(base, []).append(target)
             first = next(path for path in _ancestors(target) if os.path.dirname(path) == base)
             plan.scaffolds.append(base if is_placeholder(base) else first)
@@ -140,7 +140,7 @@ def _build(plan: Plan, added: dict[str, list[str]], link: socket.socket) -> None
         mounts.bind(source, path)
 
 
-def _base_of(target: str, cleanup: contextlib.ExitStack) -> str:
+def base_of(target: str, cleanup: contextlib.ExitStack) -> str:
     """Return the target if it can be mounted on, or else the directory above it that must be rebuilt.
 
     A rebuilt directory is read-only, so one in which tasks may write, such as the home directory, gets a placeholder.

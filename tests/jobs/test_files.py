@@ -1,0 +1,261 @@
+"""A job's files on their way to a copy and back, without a mesh."""
+
+import contextlib
+import os
+import random
+import shutil
+import sqlite3
+import time
+from pathlib import Path
+
+import pytest
+
+from zmesh._jobs import directories, downloads
+from zmesh._runtime.files.changes import Kind
+from zmesh._runtime.files.jobs import chunks, copies, manifest, selection
+from zmesh._runtime.files.jobs.placing import Download
+from zmesh._runtime.share import settings
+from zmesh._runtime.share.export.tree import Tree
+from zmesh.exceptions import ConfigError
+
+SEEDS = int(os.environ.get("ZMESH_SEEDS", "40"))
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setattr(selection, "CHUNK_BYTES", 4)
+    monkeypatch.setattr(downloads.hosts, "BATCH_BYTES", 3)
+    monkeypatch.setattr(os, "fsync", lambda fd: None)
+    (tmp_path / "project").mkdir()
+    return tmp_path / "project"
+
+
+def select(project):
+    return selection.Selection(Tree(settings.describe([project]), []), [str(project)], ())
+
+
+def upload(project):
+    """Return the entries of a project, and the chunks that the store lacked."""
+    selected = select(project)
+    name, pieces = selected.describe(lambda nbytes: None)
+    new = chunks.missing(pieces)
+    chunks.write(map(selected.read, new))
+    return manifest.decode(selected.read(name))[str(project)], new
+
+
+def send(project, job="job"):
+    """Return the directory in which a job would run."""
+    entries, _ = upload(project)
+    return Path(copies.create(job, 0, str(project), {str(project): False}, entries, is_mounted=False) + str(project))
+
+
+def fetch(project, job="job"):
+    """Return the obstacles, and the new folder if there are any."""
+    outcome = copies.find(job)
+    with contextlib.ExitStack() as cleanup:
+        download = Download(outcome, str(project), cleanup)
+        for change, offset, length in downloads._parts([one for one in outcome.changes if one.kind is Kind.FILE]):
+            download.append(change, *copies.read(outcome.copy, [(change.name, change.metadata, offset, length)]))
+        if obstacles := list(download.obstacles()):
+            return obstacles, Path(download.set_aside("aside"))
+        download.apply()
+    return [], None
+
+
+def contents(top):
+    found = {}
+    for folder, folders, files in os.walk(top):
+        for path in (Path(folder, name) for name in folders + files):
+            is_file = not path.is_symlink() and path.is_file()
+            value = (path.read_bytes(), path.stat().st_mode) if is_file else path.is_symlink() and os.readlink(path)
+            found[str(path.relative_to(top))] = value
+    return found
+
+
+def edit(top, seed, count):
+    """Make the same random changes to any equal tree."""
+    rng = random.Random(seed)
+    for _ in range(count):
+        path = top.joinpath(*rng.choices("abc", k=rng.randint(1, 3)))
+        other, data = top.joinpath(*rng.choices("abc", k=rng.randint(1, 2))), rng.randbytes(rng.choice([0, 3, 4, 9]))
+        action = rng.choice(["write", "write", "append", "mkdir", "mkdir", "remove", "rename", "link", "chmod"])
+        if any(parent.is_symlink() for parent in (*path.parents, *other.parents)):
+            continue
+        with contextlib.suppress(OSError):
+            if action == "remove":
+                shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+            elif action == "rename":
+                path.rename(other)
+            elif action == "mkdir":
+                path.mkdir(parents=True)
+            elif action == "link":
+                path.symlink_to(rng.choice("abc"))
+            elif action == "chmod" and path.is_file() and not path.is_symlink():
+                path.chmod(path.stat().st_mode ^ 0o100)
+            elif action != "chmod" and not path.is_symlink():
+                with path.open(action[0] + "b") as file:
+                    file.write(data)
+                os.utime(path, ns=(rng.getrandbits(60),) * 2)
+
+
+def test_a_fetch_gives_what_the_command_would_have_done_here(project):
+    for seed in range(SEEDS):
+        (here := project / str(seed)).mkdir()
+        edit(here, seed, 25)
+        copy = send(here, str(seed))
+        assert contents(copy) == contents(here), seed
+        edit(copy, -seed - 1, 12)
+        assert (fetch(here, str(seed)), contents(here)) == (([], None), contents(copy)), seed
+        assert (fetch(here, str(seed)), contents(here)) == (([], None), contents(copy)), seed
+
+
+def test_a_fetch_loses_neither_the_users_changes_nor_the_jobs(project):
+    def data(tree, before):
+        """The contents of the files and links that differ, without their modes."""
+        plain = [{name: one[0] if type(one) is tuple else one for name, one in each.items()} for each in (tree, before)]
+        return {name: one for name, one in plain[0].items() if one is not False and plain[1].get(name) != one}
+
+    conflicts = 0
+    for seed in range(SEEDS):
+        (here := project / str(seed)).mkdir()
+        edit(here, seed, 25)
+        copy, sent = send(here, str(seed)), contents(here)
+        edit(copy, -seed - 1, 8)
+        edit(here, seed + 10**6, 8)
+        mine = contents(here)
+        obstacles, folder = fetch(here, str(seed))
+        assert data(contents(copy), sent).items() <= data(contents(folder or here), {}).items(), seed
+        if obstacles:
+            conflicts += 1
+            shutil.rmtree(folder)
+            assert contents(here) == mine, seed
+        else:
+            assert data(mine, sent).items() <= data(contents(here), {}).items(), seed
+    assert 0 < conflicts < SEEDS
+
+
+def test_a_second_upload_reads_and_sends_only_what_has_changed(project, monkeypatch):
+    (project / "a").write_bytes(b"1111222233")
+    (project / "b").write_bytes(b"4444")
+    monkeypatch.setattr(selection, "SETTLED_NS", 0)
+    assert len(upload(project)[1]) == 4
+    time.sleep(0.02)
+    times = (project / "a").stat().st_atime_ns, (project / "a").stat().st_mtime_ns
+    (project / "a").write_bytes(b"1111xxxx33")
+    os.utime(project / "a", ns=times)
+    read, real = [], selection._read
+    monkeypatch.setattr(selection, "_read", lambda path, *rest: read.append(path) or real(path, *rest))
+    assert (upload(project)[1], read) == ({manifest.chunk_of(b"xxxx")}, [str(project / "a")])
+
+
+def test_a_file_may_grow_during_the_upload_but_not_change(project):
+    (project / "log").write_bytes(b"12")
+    selected = select(project)
+    (project / "log").write_bytes(b"123")
+    _, (piece,) = selected.describe(lambda nbytes: None)
+    assert selected.read(piece) == b"12"
+    (project / "log").write_bytes(b"x23")
+    with pytest.raises(ConfigError, match="log has changed during the upload"):
+        selected.read(piece)
+
+
+def test_environments_and_ignored_files_stay_where_they_are(project):
+    for name in ("venv/pyvenv.cfg", "__pycache__/a.pyc", "big", ".hidden", "listed"):
+        (project / name).parent.mkdir(exist_ok=True)
+        (project / name).write_text("mine")
+    (project / ".zmeshignore").write_text("big")
+    (project / ".gitignore").write_text("listed")
+    copy = send(project)
+    assert sorted(contents(copy)) == [".gitignore", ".hidden", ".zmeshignore", "listed"]
+    (copy / "venv").mkdir()
+    (copy / "venv/pyvenv.cfg").write_text("the job's")
+    assert fetch(project) == ([], None)
+    (copy / "big").write_text("the job's")
+    assert fetch(project)[0] == ["big is new here, or hidden from jobs as by .zmeshignore"]
+    assert (project / "big").read_text() == (project / "venv/pyvenv.cfg").read_text() == "mine"
+
+
+def test_links_that_leave_the_directories(project):
+    (project.parent / "outside").write_text("outside")
+    (project / "file").symlink_to("../outside")
+    (project / "absolute").symlink_to(project / "file2")
+    copy = send(project)
+    assert ((copy / "file").read_text(), (copy / "absolute").readlink()) == ("outside", copy / "file2")
+    (copy / "new").symlink_to(copy / "file")
+    assert (fetch(project), (project / "new").readlink()) == (([], None), project / "file")
+    (copy / "file").write_text("changed")
+    assert fetch(project)[0] == ["file has changed here"]
+    (project / "up").symlink_to("..")
+    with pytest.raises(ConfigError, match="up leaves the shared directories"):
+        select(project)
+
+
+def test_git_and_other_directories_are_not_changed(project):
+    (project / ".git").mkdir()
+    (project / ".git/index").write_text("mine")
+    copy = send(project)
+    (copy / ".git/index").write_text("refreshed")
+    assert (fetch(project), (project / ".git/index").read_text()) == (([], None), "mine")
+    (copy / ".git/hook").write_text("run")
+    (copy.parent / "beside").write_text("x")
+    obstacles, folder = fetch(project)
+    beside = project.parent / "beside"
+    assert obstacles == [f"{beside} is outside the job's directories", ".git/hook is in .git", ".git/index is in .git"]
+    assert Path(f"{folder}{beside}").read_text() == "x"
+
+
+@pytest.mark.parametrize("open_side", ["job", "user"])
+def test_a_database_is_never_mixed_with_another_ones_log(project, open_side):
+    with contextlib.closing(sqlite3.connect(project / "db")) as database:
+        database.executescript("pragma journal_mode=wal; create table t(x)")
+    copy = send(project)
+    closed, opened = (project, copy) if open_side == "job" else (copy, project)
+    with contextlib.closing(sqlite3.connect(closed / "db")) as database:
+        database.executescript("insert into t values (1)")
+    with contextlib.closing(sqlite3.connect(opened / "db")) as database:
+        database.executescript("insert into t values (2)")
+        assert [obstacle.split()[0] for obstacle in fetch(project)[0]] == ["db"]
+
+
+def test_chunks_are_evicted_by_age_and_never_while_in_use(project, monkeypatch):
+    ages = {b"new": 0, b"old": chunks.IN_USE_S + 60, b"ancient": chunks.KEPT_S + 60}
+    chunks.write(ages)
+    for data, age_s in ages.items():
+        os.utime(os.path.join(chunks.directory(), manifest.chunk_of(data)[0]), (time.time() - age_s,) * 2)
+
+    def stored():
+        return sorted(path.read_bytes() for path in Path(chunks.directory()).iterdir())
+
+    usage = shutil.disk_usage(project)._replace(total=1000, free=500)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    assert (chunks.capacity(), chunks.capacity(keeps_recent=False)) == (510, 513)
+    chunks.evict()
+    assert stored() == [b"new", b"old"]
+    with pytest.raises(OSError, match="needs 600 bytes"):
+        chunks.evict(600)
+    assert stored() == [b"new"]
+
+
+def test_a_damaged_chunk_is_refused_and_sent_again(project):
+    (project / "a").write_bytes(b"1111")
+    entries, (piece,) = upload(project)
+    Path(chunks.directory(), piece[0]).write_bytes(b"0000")
+    with pytest.raises(Exception, match="was damaged"):
+        copies.create("job", 0, str(project), {str(project): False}, entries, is_mounted=True)
+    assert (send(project) / "a").read_bytes() == b"1111"
+
+
+def test_a_download_that_cannot_fit_is_refused_before_it_starts(project, monkeypatch):
+    (send(project) / "large").write_bytes(bytes(100))
+    usage = shutil.disk_usage(project)._replace(free=99)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    with pytest.raises(OSError, match="they need 100 bytes"):
+        fetch(project)
+    assert contents(project) == {}
+
+
+def test_without_namespaces_the_paths_of_a_command_lead_into_the_copy():
+    command = "cat /p/a '/data' /p2 host:/p >/p"
+    moved = {"/p": "/c/p", "/data": "/c/data"}
+    assert directories._with_paths_of_copy(command, moved) == "cat /c/p/a '/c/data' /p2 host:/p >/c/p"

@@ -1,0 +1,108 @@
+"""On a job's host, provides the directories that were sent with it."""
+
+import contextlib
+import os
+import re
+import shlex
+import time
+from collections.abc import Callable, Collection
+
+from zmesh._api import cluster, internal, job_files
+from zmesh._base import stamps
+from zmesh._jobs import hosts
+from zmesh._jobs.record import EMPTY, IN_PLACE, SENT, Chunk, Directory, Order, Upload
+from zmesh._options.limits import SHARE_VARIABLE
+from zmesh.exceptions import MeshError
+
+RENEW_S = 1800.0  # well below `chunks.IN_USE_S`
+RETRY_S = 10.0
+POLL_INTERVAL_S = 1.0
+
+
+def prepare(
+    order: Order, upload: Upload, node: str, attempt: int, variables: dict[str, str], cleanup: contextlib.ExitStack
+) -> tuple[list[str], str]:
+    """Copy the directories that this host lacks. Return a job's command line, and the directory to start it in.
+
+    Args:
+        variables: Those of the command, which are updated.
+        cleanup: Must be closed when the command has ended.
+
+    Raises:
+        MeshError: This host cannot get the files.
+    """
+    root = upload.root
+    lacking = [directory for directory in upload.directories if not _is_here(directory)]
+    variables[SHARE_VARIABLE] = os.pathsep.join(upload.named)
+    variables["PWD"] = root
+    if not lacking:
+        return ["/bin/sh", "-c", order.command], root
+    if unsent := [directory.path for directory in lacking if directory.state == IN_PLACE]:
+        raise MeshError(f"its host lacks {unsent[0]}, which was not uploaded since all hosts had it. Submit it again")
+
+    if upload.manifest is not None:
+        manifest = hosts.gather_manifest(node, upload.manifest)
+    elif upload.is_packaged:
+        manifest = {root: job_files.copies.entries_of_package(order.package or b"", root)}
+    else:
+        manifest = {}
+    sent = [directory.path for directory in lacking if directory.state == SENT]
+    entries = [entry for path in sent for entry in manifest[path]]
+    _, is_mounted = internal.describe_mounts(cluster.status()["mounts"])
+    tops = {directory.path: directory.is_named for directory in lacking}
+    copy = job_files.copies.create(order.id, attempt, root, tops, entries, is_mounted=is_mounted)
+    job_files.keep_host_for(copy)
+
+    def locate(path: str) -> str:
+        return copy + path if any(job_files.is_below(path, top) for top in sent) else path
+
+    is_empty = any(directory.state == EMPTY for directory in lacking)
+    if is_mounted and sent:
+        variables["PWD"] = copy + root if is_empty else root
+        if is_empty:
+            variables[SHARE_VARIABLE] = os.pathsep.join([*upload.named, copy + root])
+        binds = {path: copy + path for path in sent} | {path: locate(real) for path, real in upload.aliases.items()}
+        command = job_files.launcher.wrap(["/bin/sh", "-c", order.command], binds, variables["PWD"], cleanup)
+        return command, os.sep
+    # The cache is a hidden directory, which is shared only by name.
+    variables[SHARE_VARIABLE] = os.pathsep.join([copy, *(path for path in upload.named if locate(path) == path)])
+    variables["PWD"] = copy + root if is_empty else locate(root)
+    moved = {path: copy + path for path in sent} | {path: locate(real) for path, real in upload.aliases.items()}
+    return ["/bin/sh", "-c", _with_paths_of_copy(order.command, moved)], variables["PWD"]
+
+
+def _is_here(directory: Directory) -> bool:
+    """Return whether this host has the very directory. Its stamp alone may match on a clone of the submitter."""
+    if not directory.stamp:
+        return False
+    inode, changed_ns = directory.stamp
+    is_known = os.uname().nodename in directory.hosts or job_files.is_on_network(directory.path)
+    return is_known and stamps.is_shared((directory.path, inode, changed_ns))
+
+
+def _with_paths_of_copy(command: str, moved: dict[str, str]) -> str:
+    """Redirect the absolute paths in a command line, on a host that cannot mount the copy at them."""
+    # The quoting of any other path would depend on that of each word.
+    paths = sorted((path for path, here in moved.items() if shlex.quote(here) == here), key=len, reverse=True)
+    if not paths:
+        return command
+    pattern = rf"""(?<![^\s'"=<>(])({"|".join(map(re.escape, paths))})(?![^\s'"/;&|)])"""
+    return re.sub(pattern, lambda match: moved[match[1]], command)
+
+
+def keep_contents(node: str, manifests: Callable[[], Collection[Chunk]]) -> None:
+    """Forever keep the files of some jobs on this host, so that they are replicated like their records."""
+    due_s: dict[Chunk, float] = {}
+    evict_s = 0.0
+    while True:
+        time.sleep(POLL_INTERVAL_S)
+        due_s = {manifest: due_s.get(manifest, 0.0) for manifest in manifests()}
+        for manifest in [manifest for manifest in due_s if due_s[manifest] <= time.monotonic()]:
+            due_s[manifest] = time.monotonic() + RETRY_S
+            with contextlib.suppress(MeshError, OSError):  # a job that needs them reports it
+                hosts.gather_manifest(node, manifest)
+                due_s[manifest] = time.monotonic() + RENEW_S
+        if evict_s <= time.monotonic():
+            evict_s = time.monotonic() + RENEW_S
+            with contextlib.suppress(MeshError, OSError):
+                job_files.chunks.evict()

@@ -1,0 +1,138 @@
+"""Sends the directories of a job to the hosts that hold its record, unless all hosts have the very directories."""
+
+import contextlib
+import functools
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from zmesh._api import job_files
+from zmesh._base import stamps
+from zmesh._base.plural import plural, some
+from zmesh._jobs import hosts
+from zmesh._jobs.manager import ensure_manager
+from zmesh._jobs.record import EMPTY, IN_PLACE, SENT, Chunk, Directory, Order, Upload
+from zmesh._options.ignore_files import IGNORE_FILES
+from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._replication.peers import START_TIMEOUT_S
+from zmesh._replication.record import COPIES, ranked
+from zmesh.exceptions import ConfigError, MeshError
+
+
+def upload(
+    order: Order, nodes: Sequence[str], project: str | None, further: Sequence[str], progress: hosts.Progress
+) -> Upload:
+    """Send what is needed of a job's directories, and return their description for its order.
+
+    Args:
+        nodes: The live hosts with the job's Python version.
+        project: The directory to run in, which is then always copied. With None, it is the current one.
+        further: Directories to take besides those in ZMESH_SHARE.
+
+    Raises:
+        ConfigError: A directory is invalid or unreadable, or the files do not fit on any host.
+        MeshError: No host has accepted them.
+    """
+    if project is not None and not os.path.isdir(project):
+        raise ConfigError(f"the working_dir of a job must be a directory; got {project}")
+    root = os.path.realpath(os.curdir if project is None else project)
+    share = job_files.describe(root, further)
+    if project is not None and not share.contains(root):
+        share = job_files.describe(root, [*further, root])  # naming it raises the reason, or overrides it
+    paths = [*share.roots]
+    if not share.contains(root) or (project is not None and root not in paths):
+        paths.append(root)
+
+    members = {node: member for node, member in hosts.live_members().items() if node in nodes}
+    managers = hosts.connect(ranked(order.id, members), functools.partial(ensure_manager, timeout_s=START_TIMEOUT_S))
+    before = [stamps.stamp(path) for path in paths]
+    seen, errors = hosts.ask(managers, _read_stamps, paths)
+    if not seen:
+        raise MeshError(f"no host accepted the job: {next(iter(errors.values()), 'none can start a job manager')}")
+    managers = {node: managers[node] for node in seen}
+    able = [node for node in managers if _can_run(order, members[node]["total"])]
+
+    directories = []
+    for index, (path, stamp) in enumerate(zip(paths, before, strict=True)):
+        # Hosts from one image have equal inode numbers, but not a ctime from just now.
+        now = stamps.read(path)
+        having = [node for node in seen if stamps.matches(stamp, seen[node][index])]
+        having = [node for node in having if stamps.matches(seen[node][index], now)]
+        is_copy_wanted = project is not None and path == root
+        if not share.contains(path):
+            state = EMPTY
+        elif able and set(able) <= set(having) and not is_copy_wanted:
+            state = IN_PLACE
+        else:
+            state = SENT
+        names = [members[node]["host"] for node in having]
+        is_named = any(job_files.is_below(path, named) for named in share.named)
+        directories.append(Directory(path, state, is_named, () if is_copy_wanted else stamp[1:], names))
+
+    description = Upload(root, list(share.named), directories, dict(share.aliases))
+    if not (sent := [directory for directory in directories if directory.state == SENT]):
+        return description
+    selection = job_files.select(share, [directory.path for directory in sent], paths)
+    size = sum(selection.sizes.values())
+    copy_sizes = {
+        node: size * any(members[node]["host"] not in one.hosts or not one.stamp for one in sent) for node in managers
+    }
+    candidates = able or list(managers)
+
+    capacities, errors = hosts.ask(managers, functools.partial(job_files.chunks.capacity, keeps_recent=False))
+    _check_fit(selection.sizes, copy_sizes, capacities, {node: members[node]["host"] for node in candidates}, errors)
+    with progress(f"reading {plural(len(selection.sizes), 'file')} of {some(one.path for one in sent)}", size) as step:
+        manifest, chunks = selection.describe(step)
+    chunks.append(manifest)
+
+    inventories, errors = hosts.ask(managers, _inventory, chunks)
+    lacking = {node: missing for node, (missing, _) in inventories.items()}
+    capacities = {node: capacity for node, (_, capacity) in inventories.items()}
+    needed = {node: hosts.size_of(lacking[node]) + copy_sizes[node] for node in lacking}
+    _check_fit(selection.sizes, needed, capacities, {node: members[node]["host"] for node in candidates}, errors)
+    keepers = [node for node in lacking if hosts.size_of(lacking[node]) <= capacities[node]][:COPIES]
+
+    everywhere_missing = set.intersection(*lacking.values())
+    new = [chunk for chunk in chunks if chunk in everywhere_missing]
+    with progress("uploading", hosts.size_of(new)) as step:
+        hosts.store(managers[keepers[0]], new, lambda batch: [selection.read(chunk) for chunk in batch], step)
+    lacking[keepers[0]] -= everywhere_missing
+    with progress("copying between hosts", sum(hosts.size_of(lacking[node]) for node in keepers)) as step:
+        hosts.gather(managers[keepers[0]], chunks, step)
+        for node in keepers[1:]:
+            with contextlib.suppress(MeshError):  # its manager tries again once it holds the record
+                hosts.gather(managers[node], chunks, step)
+    return description._replace(manifest=manifest, unfit=[node for node in needed if needed[node] > capacities[node]])
+
+
+def _can_run(order: Order, total: Mapping[str, float]) -> bool:
+    return all(total.get(name, 0.0) >= amount for name, amount in order.needs.items())
+
+
+def _read_stamps(paths: Sequence[str]) -> list[stamps.Stamp]:
+    return [stamps.read(path) for path in paths]
+
+
+def _inventory(chunks: list[Chunk]) -> tuple[set[Chunk], int]:
+    return job_files.chunks.missing(chunks), job_files.chunks.capacity()
+
+
+def _check_fit(
+    sizes: Mapping[str, int],
+    needed: Mapping[str, int],
+    capacities: Mapping[str, int],
+    names: Mapping[str, str],
+    errors: Mapping[str, Any],
+) -> None:
+    """Raise unless the files fit on one of some hosts. All but `sizes` are by node ID."""
+    if not (nodes := names.keys() & capacities.keys()):
+        raise MeshError(f"no host accepted the job's files: {next(iter(errors.values()))}")
+    best = max(nodes, key=lambda node: capacities[node] - needed[node])
+    if needed[best] > capacities[best]:
+        largest = sorted(sizes, key=sizes.__getitem__, reverse=True)[:3]
+        raise ConfigError(
+            f"the job's files do not fit on any host: they need {needed[best]:,} bytes in the cache of {names[best]}, "
+            f"which has {capacities[best]:,}. The largest are {', '.join(largest)}. List those that the job does not "
+            f"need in {IGNORE_FILES[0]}, remove directories from {SHARE_VARIABLE}, or start a node with "
+            "ZMESH_CACHE_DIR on a larger disk"
+        )
