@@ -1,12 +1,10 @@
 """Runs the shell commands of `zmesh map` and `zmesh exec`, using a Plan, a Submitter and a Runner."""
 
-import itertools
 import os
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-import zmesh
 from zmesh._api import growth
 
 from .amounts import parse_seconds, parse_slots, parse_timeout
@@ -17,7 +15,7 @@ from .jobs.task import BatchJournal, Task
 from .plan import Plan
 from .runner import Job, Runner, RunOptions
 from .settings import Settings
-from .submit import Submitter, capture_environment, display_names, job_function, select_nodes
+from .submit import Submitter, capture_environment, display_names, job_function, pinned, select_nodes
 
 if TYPE_CHECKING:
     from .reporting.joblog import JobLog
@@ -50,13 +48,6 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
             all_jobs = list(jobs)
             jobs, total = iter(all_jobs), len(all_jobs)
         progress = Progress(total)
-    if submitter.lacks_directory and (first := next(jobs, None)) is not None:
-        jobs = itertools.chain([first], jobs)
-        if not submitter.accepts(first.command, first.arguments):
-            zmesh.shutdown()
-            zmesh.init("local")
-            submitter = Submitter(words, settings)
-            submitter.select()
     with until_invalid(jobs) as valid_jobs:
         runner = Runner(
             valid_jobs,
@@ -68,14 +59,11 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
             results,
             progress,
             submitter.exclude_dead_nodes,
-            submitter.select_again,
             submitter,
         )
         submitter.warn_if_overloaded()
         submitter.wait()
-        code = runner.run()
-        submitter.finish(has_failed=code != 0)
-    return code
+        return runner.run()
 
 
 def _is_resuming(settings: Settings) -> bool:
@@ -136,7 +124,6 @@ def run_once(command: str, on: Sequence[str]) -> int:
 
     If `on` is empty, run the command on every node, and return the number of failures.
     """
-    from .hosts import pinned
     from .reporting.joblog import MemoryJobLog
 
     nodes = select_nodes(on)

@@ -17,9 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import zmesh
-from zmesh._api import growth, shares
-from zmesh._options.archives import files_of
-from zmesh._options.ignore_files import Exclusions
+from zmesh._api import growth
 from zmesh.exceptions import ConfigError
 
 from .amounts import cpus_per_job, parse_slots
@@ -146,21 +144,6 @@ def _value(record: Record, names: list[str]) -> Any:
     return record[0] if len(record) == 1 else record
 
 
-def _local_modules() -> list[str]:
-    """Return the paths of the modules and packages that were imported from the current directory.
-
-    A package or module is omitted if any of its files is excluded by an ignore file such as .gitignore. The files that
-    are not excluded still reach remote hosts, because the current directory is copied to those hosts.
-    """
-    directory = os.getcwd()
-    # In a clone of zmesh, that package is among them. Workers use their node's.
-    modules = (module for name, module in sys.modules.copy().items() if "." not in name and name != "zmesh")
-    files = (getattr(module, "__file__", None) or "" for module in modules)
-    paths = (path.removesuffix("/__init__.py") for path in files if path.endswith(".py"))
-    local, excluded = [path for path in paths if os.path.dirname(path) == directory], Exclusions(directory).excludes
-    return [path for path in local if not any(excluded(file.name) for file in files_of(path, module=True))]
-
-
 def run_lines(words: Sequence[str], settings: Settings) -> int:
     """Run --py or --call."""
     out, _ = streams()
@@ -177,18 +160,14 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
         raise ConfigError(f"--py and --call cannot be used with flags that apply only to commands: {flags}")
     if settings.py is not None and settings.call is not None:
         raise ConfigError("give --py or --call, not both; an expression may call a function: --py 'module.f(x)'")
-    # Import from the current directory, as `python -m` does. Other hosts get a copy of this directory.
+    # Import from the current directory, as `python -m` does.
     sys.path.insert(0, "")
     user_function = expression(settings.py) if settings.py is not None else import_function(settings.call or "")
     function = wrap_function(user_function, as_json=settings.json, is_batch=settings.batch is not None)
     inputs = read_inputs(sources, settings)
     if settings.shuf:
         inputs.records = iter(shuffled(inputs.records))
-    # Send local modules explicitly, as `py_modules`. A remote host normally gets a copy of the working directory only
-    # if it lacks that directory, but earlier jobs may have created it there without the modules.
     growth.wait_for_cpus()
-    needs_modules = (len(zmesh.nodes()) > 1 or growth.planned_pool_cpus()) and not shares.is_shared(os.getcwd())
-    modules = _local_modules() if needs_modules else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = parse_slots(settings.jobs, cpus)
     return run(
@@ -197,7 +176,6 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
             num_cpus=cpus_per_job(slots, cpus),
             name="Python",
             max_retries=1,
-            runtime_env={"py_modules": modules} if modules else None,
         ),
         inputs,
         keep_order=settings.keep_order,

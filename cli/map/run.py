@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 
 import zmesh
-from zmesh._api.connection import init_with_worker
+from zmesh._api.connection import init_for_commands
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh.exceptions import ConfigError, NodeDiedError
 
@@ -58,7 +58,17 @@ def _run_or_show(words: Sequence[str], settings: Settings) -> int:
     address = "local" if is_nested else "auto" if settings.on else None
     # With --on, the jobs may not run on this node. With --py and --call, workers may have modules to preload.
     worker_ahead = not settings.on and settings.py is None and settings.call is None
-    return _connected(lambda: _run(words, settings), address, worker_ahead=worker_ahead)
+    return _connected(lambda: _run(words, settings), address, _directories(settings), worker_ahead=worker_ahead)
+
+
+def _directories(settings: Settings) -> list[str]:
+    """Return the directories to share. Jobs whose files are copied run in the hosts' own."""
+    if settings.transferfile or settings.returned or settings.trc:
+        return []
+    try:
+        return [os.getcwd(), os.path.abspath(settings.workdir or os.curdir)]
+    except FileNotFoundError:  # the directory has been deleted, which is reported later
+        return []
 
 
 def once(command: str, on: Sequence[str]) -> int:
@@ -68,7 +78,7 @@ def once(command: str, on: Sequence[str]) -> int:
     """
     from .commands import run_once
 
-    return _connected(lambda: run_once(command, on), "auto")
+    return _connected(lambda: run_once(command, on), "auto", [])
 
 
 def _run(words: Sequence[str], settings: Settings) -> int:
@@ -88,16 +98,15 @@ def _run(words: Sequence[str], settings: Settings) -> int:
     return run_commands(words, settings, submitter)
 
 
-def _connected(action: Callable[[], int], address: str | None = None, *, worker_ahead: bool = False) -> int:
+def _connected(
+    action: Callable[[], int], address: str | None, directories: list[str], *, worker_ahead: bool = False
+) -> int:
     """Call `action` while connected to the mesh, and return the exit code that `action` returns.
 
     After Ctrl-C or a broken pipe, return the corresponding exit code instead.
     """
     with _importing():
-        if worker_ahead:
-            init_with_worker(address)
-        else:
-            zmesh.init(address)
+        init_for_commands(address, directories, worker_ahead=worker_ahead)
     try:
         with _blocking(0), _blocking(1), _blocking(2):
             return action()

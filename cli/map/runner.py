@@ -126,7 +126,6 @@ class Runner:
         submit: Starts a batch on the mesh, and returns the generator of its results.
         journal: The journal from which outcomes are recovered if a worker dies.
         exclude_dead_nodes: See `Submitter.exclude_dead_nodes`.
-        on_new_node: Called when a node that is not admitted has returned a batch.
         mesh: If given, the number of job slots grows with the mesh, and pools start hosts for the waiting jobs.
     """
 
@@ -141,11 +140,10 @@ class Runner:
         results: "Results | None" = None,
         progress: "Progress | None" = None,
         exclude_dead_nodes: Callable[[], bool] = bool,
-        on_new_node: Callable[[], object] = bool,
         mesh: "Submitter | None" = None,
     ) -> None:
         self._mesh, self._slots, self._has_batches = mesh, options.slots, options.batches
-        self._exclude_dead_nodes, self._on_new_node = exclude_dead_nodes, on_new_node
+        self._exclude_dead_nodes = exclude_dead_nodes
         self._jobs, self._options, self._halt, self._submit, self._journal = jobs, options, halt, submit, journal
         self._log, self._results, self._progress = log, results, progress
         self._out, self._err = streams()
@@ -325,10 +323,7 @@ class Runner:
 
     def _handle_report(self, report: WorkerReport, batch: _Batch) -> None:
         """Process one report from a worker: a number of jobs to requeue, a list of outcomes, or live output."""
-        if report is None:
-            self._on_new_node()
-            self._requeue(batch, len(batch.jobs))
-        elif isinstance(report, int):
+        if isinstance(report, int):
             self._requeue(batch, report)
         elif isinstance(report, list):
             for outcome in report:

@@ -22,12 +22,11 @@ from zmesh.exceptions import ConfigError
 
 from . import variables
 from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
-from .arguments.inputs import source_files, split_command_line
+from .arguments.inputs import split_command_line
 from .jobs import process, worker
 from .jobs.inherited import InheritedState
 from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
 from .pinned_jobs import PinnedJobs
-from .selection import Selection
 from .settings import Settings
 
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
@@ -76,10 +75,8 @@ class Submitter:
         if not settings.on:
             growth.wait_for_cpus()
         self._node_cpus = growth.node_cpus()
-        split_files = [*map(os.path.abspath, source_files(settings.arg_file, sources))] if settings.pipe_part else []
-        self._selection = Selection(settings, self._job_env.node, self._job_env.directory, self._members, split_files)
+        self._nodes: list[dict[str, Any]] = []  # those that run jobs
         self._submit: Submit | None = None
-        self._admitted = frozenset([self._job_env.node])  # the nodes on which `_function` runs jobs
         self._function = self._job_function()
         # Submit an empty batch, so that a worker starts while this process finishes its imports and lists the nodes.
         # It requests a CPU, so in a mesh without any it would wait for a pool that has just failed to deliver.
@@ -87,114 +84,60 @@ class Submitter:
         self._warm_up = None if settings.jobs or settings.on or not has_cpus else self._function.remote([])
 
     def _job_function(self) -> Any:
-        function = job_function(self._job_env, self._name, live=self.live, nodes=self._admitted)
+        function = job_function(self._job_env, self._name, live=self.live)
         return function.options(generator_backpressure=AHEAD_MAX) if self._has_backpressure else function
-
-    def _members(self) -> list[dict[str, Any]]:
-        return select_nodes(self._settings.on)
 
     @property
     def _cpus(self) -> float:
-        return sum(node["Resources"].get("CPU", 0) for node in self._selection.nodes)
+        return sum(node["Resources"].get("CPU", 0) for node in self._nodes)
 
     def select(self) -> None:
-        """Survey and select the nodes, before the first job."""
-        self._selection.update()
-        self._divide_cpus()
-
-    def _divide_cpus(self) -> None:
+        """Select the nodes, and divide their CPUs among the jobs."""
+        on = self._settings.on
+        self._nodes = [node for node in select_nodes(on) if on or node["Resources"].get("CPU")]
         self.slots = parse_slots(self._settings.jobs, self._cpus)
-        self._reserve_for(self.slots)
-
-    def _reserve_for(self, slots: int) -> None:
         # A nested run with --on reserves no CPUs: the waiting outer job may hold the target node's last CPU.
-        self._job_cpus = 0 if self._settings.on and INSIDE in os.environb else cpus_per_job(slots, self._cpus)
-
-    @property
-    def lacks_directory(self) -> bool:
-        """Whether the jobs may need their directory, but no member shares it."""
-        return self._selection.lacks_directory
-
-    def accepts(self, command: str, arguments: Sequence[str]) -> bool:
-        """Narrow the selection of nodes by the first job. Return False if the mesh cannot run it."""
-        is_accepted = self._selection.keep_hosts_with_files(command, arguments)
-        self._divide_cpus()
-        return is_accepted
+        self._job_cpus = 0 if on and INSIDE in os.environb else cpus_per_job(self.slots, self._cpus)
+        self._submit = None
 
     def submit(self, tasks: Sequence[Task]) -> "zmesh.ObjectRefGenerator":
         """Submit a batch."""
-        if sum(self._selection.narrow_for(task.command) for task in tasks):
-            # With -j, as many jobs still run at once. Otherwise each takes one CPU, and the spare slots wait.
-            self._reserve_for(self.slots if self._settings.jobs else 1)
-            self._submit = None
-        self._selection.sent.update(os.path.basename(name) for task in tasks for name in (*task.files, *task.made))
         if self._submit is None:
-            self._submit = self._prepare(tasks[0].command)
+            self._submit = self._prepare()
         return self._submit(tasks)
 
-    def _prepare(self, command: str) -> Submit:
+    def _prepare(self) -> Submit:
         """Return the function that submits a batch to the nodes that are selected now."""
-        nodes, on = self._selection.nodes, self._settings.on
-        admitted = frozenset([self._job_env.node, *(node["NodeID"] for node in nodes)])
-        if admitted != self._admitted:
-            self._admitted = admitted
-            self._function = self._job_function()
-        self._selection.report(command)
         function = self._function if self._job_cpus == 1 else self._function.options(num_cpus=self._job_cpus)
-        if not (on or self._selection.is_restricted):
+        if not self._settings.on:
             return lambda tasks: function.remote(tasks)
-        from .hosts import pinned
-
-        ids = [node["NodeID"] for node in nodes]
+        ids = [node["NodeID"] for node in self._nodes]
         targets = {node: pinned(function, node) for node in ids}
 
         def submit_to(preferred: str, tasks: Sequence[Task]) -> Any:
             living = [node for node in ids if node not in self._dead]
             return targets[self.pinned.choose(tasks[0], preferred, living)].remote(tasks)
 
-        if on:
-            turns = itertools.cycle(ids)
-            return lambda tasks: submit_to(next(node for node in turns if node not in self._dead), tasks)
-        # Each job slot belongs to one node, and each node has slots in proportion to its CPUs.
-        cpus = [max(1, int(node["Resources"]["CPU"])) for node in nodes]
-        order = sorted(((turn + 0.5) / count, index) for index, count in enumerate(cpus) for turn in range(count))
-        return lambda tasks: submit_to(ids[order[(tasks[0].slot - 1) % len(order)][1]], tasks)
-
-    def finish(self, *, has_failed: bool) -> None:
-        """Tell the user about files that jobs have missed or left on other hosts."""
-        if has_failed:
-            self._selection.report_missing_files()
-        self._selection.report_files_left()
-
-    def select_again(self) -> None:
-        """Select the nodes again, because one has joined or died."""
-        self._selection.update()
-        self._submit = None
+        turns = itertools.cycle(ids)
+        return lambda tasks: submit_to(next(node for node in turns if node not in self._dead), tasks)
 
     def follow_mesh(self) -> int:
         """Take in the nodes that have joined, and return the number of jobs that may now run concurrently."""
         before, self._node_cpus = self._node_cpus, growth.node_cpus()
         if self._node_cpus is not before and self._node_cpus.keys() - before.keys() and not self._settings.on:
-            cpus = self._cpus
-            self.select_again()
-            if self._cpus > cpus:
-                self._divide_cpus()
+            self.select()
         return self.slots
 
     def can_use_more_hosts(self) -> bool:
         """Return whether more jobs would get a CPU of their own if a host joined."""
-        is_tied = self._settings.on or self._selection.is_restricted
-        return not is_tied and parse_slots(self._settings.jobs, self._cpus + 1) > self._cpus
+        return not self._settings.on and parse_slots(self._settings.jobs, self._cpus + 1) > self._cpus
 
     def exclude_dead_nodes(self) -> bool:
         """Stop submitting to dead nodes. Return True if jobs were pinned to a dead node, and others remain."""
-        chosen = {node["NodeID"] for node in self._selection.nodes}
+        chosen = {node["NodeID"] for node in self._nodes}
         alive = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
         if self._settings.on:
             self._dead = chosen - alive if chosen & alive else set()
-        elif self._selection.is_restricted and chosen - alive:
-            self.select_again()
-            self._dead = chosen - {node["NodeID"] for node in self._selection.nodes}
         return bool(self._dead)
 
     def wait(self) -> None:
@@ -210,7 +153,14 @@ class Submitter:
     @property
     def on_origin(self) -> bool:
         """Whether jobs run only on the node on which `zmesh map` was started."""
-        return [node["NodeID"] for node in self._selection.nodes] == [self._job_env.node]
+        return [node["NodeID"] for node in self._nodes] == [self._job_env.node]
+
+
+def pinned(function: Any, node: str) -> Any:
+    """Return a copy of a remote function that is scheduled only on the given node."""
+    from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    return function.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node))
 
 
 def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
@@ -287,19 +237,16 @@ def _calling_shell() -> str | None:
     return None
 
 
-def job_function(job_env: JobEnvironment, command: str, *, live: bool, nodes: frozenset[str] | None = None) -> Any:
+def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
     """Return the remote function that runs jobs. The job environment is sent with the function, once per worker.
 
     Args:
         job_env: The environment of the jobs.
         command: The name under which `zmesh top` and similar commands show the function.
         live: Stream output as it is written.
-        nodes: The IDs of the nodes that may run jobs, or None for all.
     """
     # Use module-level functions, which workers import by name. Pickling a closure would delay the first job.
     work: Any = functools.partial(worker.stream if live else worker.run, job_env)
-    if nodes is not None:
-        work = functools.partial(worker.run_if_admitted, nodes, work)
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."
     return zmesh.remote(work).options(max_retries=0, name=name or "job")

@@ -97,9 +97,7 @@ def nodes() -> list[dict[str, Any]]:
 def compatible_nodes() -> list[dict[str, Any]]:
     """Return those of `nodes()` that are alive and can run this process's tasks and actors."""
     members = _members()
-    left_out = auto_init().status(brief=True).get("left_out", ()) if auto_init().environments.share else ()
-    pairs = zip(_describe(members), members, strict=True)
-    return [node for node, member in pairs if _is_compatible(member) and member["node"] not in left_out]
+    return [node for node, member in zip(_describe(members), members, strict=True) if _is_compatible(member)]
 
 
 def _is_compatible(member: dict[str, Any]) -> bool:

@@ -142,8 +142,8 @@ def init(
         ray_semantics: Behave as Ray does where zmesh differs on purpose, in this program and its tasks: work that
             no node can run stays pending, tasks without `num_gpus` see all GPUs, and others that docs/start/as-ray.md
             lists. Default: True under `zmesh as-ray`, otherwise False.
-        share: Directories of this machine that tasks and actors on all hosts see live, at the same paths. Default:
-            those in `ZMESH_SHARE`, separated by colons. See docs/guides/files.md.
+        share: Directories of this machine that tasks and actors on all hosts see live, at the same paths, in addition
+            to the program's. Default: those in `ZMESH_SHARE`, separated by colons. See docs/guides/files.md.
         others: Settings of Ray that zmesh does not support. They are accepted only with values that have no effect.
 
     Returns:
@@ -220,15 +220,16 @@ def init_for_any_python(address: str) -> None:
             _start_session({"address": address}, None, False, any_python=True)
 
 
-def init_with_worker(address: str | None) -> None:
-    """Connect as `init(address)` does, for a command that is about to submit tasks.
+def init_for_commands(address: str | None, directories: Sequence[str], *, worker_ahead: bool) -> None:
+    """Connect as `init(address)` does, for shell commands that run in these directories, or else in the hosts' own.
 
-    A worker starts while this process imports the modules of its session. The worker gets the directory and environment
-    that this process has before those imports, so no other thread may change them during the call.
+    With `worker_ahead`, a worker starts while this process imports the modules of its session. The worker gets the
+    directory and environment that this process has before those imports, so no other thread may change them meanwhile.
     """
     with _lock:
         if not is_initialized():
-            _start_session({"address": address} if address else {}, None, False, worker_ahead=True)
+            arguments = {"address": address} if address else {}
+            _start_session(arguments, None, False, worker_ahead=worker_ahead, directories=directories)
 
 
 def _start_session(
@@ -238,6 +239,7 @@ def _start_session(
     *,
     any_python: bool = False,
     worker_ahead: bool = False,
+    directories: Sequence[str] | None = None,
 ) -> None:
     """Start the session from the non-default arguments of `init`. The caller holds the lock."""
     global _session, _pid, _init_site, _init_arguments, _is_for_jobs
@@ -261,7 +263,7 @@ def _start_session(
     with contextlib.ExitStack() as on_error:
         on_error.callback(_restore_hooks)
         settings = init_settings.node_settings(arguments) | {"any_python": any_python, "worker_ahead": worker_ahead}
-        session = _connect(arguments, settings, parent_node)
+        session = _connect(arguments, settings, parent_node, directories)
         on_error.callback(session.shutdown)
         if session.information.get("relay") or session.information.get("private") is False:
             environment = _with_interpreter_variables(environment or {})
@@ -272,7 +274,7 @@ def _start_session(
     _is_for_jobs = any_python
     if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process() is not None:
         # A process that `multiprocessing` has forked skips `atexit`. This finalizer is the last to run there.
-        sys.modules["multiprocessing.util"].Finalize(None, _fetch_files_of_child, exitpriority=-sys.maxsize)
+        sys.modules["multiprocessing.util"].Finalize(None, _await_writes_of_child, exitpriority=-sys.maxsize)
 
 
 def _with_interpreter_variables(environment: dict[str, Any]) -> dict[str, Any]:
@@ -283,8 +285,8 @@ def _with_interpreter_variables(environment: dict[str, Any]) -> dict[str, Any]:
     return environment | {"env_vars": variables | environment.get("env_vars", {})} if variables else environment
 
 
-def _fetch_files_of_child() -> None:
-    if _session is not None and _has_own_session() and (_session.environments.sent or _session.environments.share):
+def _await_writes_of_child() -> None:
+    if _session is not None and _has_own_session() and _session.environments.may_use_other_hosts:
         vars(threading)["_shutdown"]()  # join the other threads first, as they may still submit tasks
         _shutdown_at_exit()
 
@@ -321,7 +323,9 @@ def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
     return job_environment | environment | environments.merge(job_environment, environment)
 
 
-def _connect(arguments: dict[str, Any], settings: dict[str, Any], parent_node: str | None) -> "Session":
+def _connect(
+    arguments: dict[str, Any], settings: dict[str, Any], parent_node: str | None, directories: Sequence[str] | None
+) -> "Session":
     """Connect to a running node, or start a private one with these settings."""
     hide_frames_at_prompt()
     address, namespace = arguments.get("address"), arguments.get("namespace")
@@ -336,9 +340,11 @@ def _connect(arguments: dict[str, Any], settings: dict[str, Any], parent_node: s
         return LocalSession(namespace, settings["num_cpus"] or os.cpu_count() or 1)
     from zmesh._runtime.connect import connect
     from zmesh._runtime.program import ray_mode
-    from zmesh._runtime.share import settings as share_settings
+    from zmesh._runtime.program.files import program_directories
 
-    settings["share"] = None if settings["any_python"] else share_settings.describe(arguments.get("share"))
+    if not settings["any_python"]:
+        directories = program_directories() if directories is None else directories
+        settings["share"] = arguments.get("share"), directories, not ray_mode.is_standing_in()
     name = _or_default(address)
     if ray_mode.has_semantics() and not parent_node:
         from zmesh._runtime.connect import ray_addresses
@@ -401,8 +407,7 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
        and function, unless an exception or Ctrl-C is ending the program.
     3. Workers get up to 5 s to run `atexit` handlers and flush open files, and are then killed. Waiting for
        shared directories does not count towards this time or that of the actors, for up to five minutes.
-    4. Files that tasks wrote in other hosts' copies of the program's directory are fetched; see docs/guides/files.md.
-    5. A private node is stopped, and is killed if it has not exited after 5 s.
+    4. A private node is stopped, and is killed if it has not exited after 5 s.
 
     After Ctrl-C, actors get only 0.5 s for their calls. KeyboardInterrupt is then raised in running methods
     (CancelledError in `async` ones), and their `finally` blocks get 5 s. Methods that run in threads are killed rather

@@ -110,13 +110,6 @@ def may_use_other_hosts() -> bool:
     return not node_info().is_in_process and auto_init().environments.may_use_other_hosts
 
 
-def announces_files_in(directory: str) -> None:
-    """Keep this worker from warning of files that are written below a directory, because the caller returns them."""
-    from zmesh._runtime.files import worker
-
-    worker.announce(directory)
-
-
 def node_variables() -> dict[str, str]:
     """Return the environment with which this process's node started. A worker's own also has that of its program."""
     variables = _system.initial_environment(node_status()["pid"])

@@ -25,22 +25,14 @@ from zmesh._runtime.share.export.tree import Tree
 from zmesh._runtime.share.settings import Share as Share
 from zmesh._runtime.share.settings import is_below as is_below
 from zmesh._system.mounts import is_on_network as is_on_network
-from zmesh._wire.messages import CopyEvent, CopyReport
+from zmesh._wire.messages import JobFiles
 from zmesh.exceptions import ConfigError
 
 
-def describe(project: str, further: Sequence[str]) -> "_Share":
+def describe(project: str, further: Sequence[str]) -> Share:
     """Return what a program in a directory would share, if it added some directories to ZMESH_SHARE."""
     named = [*filter(None, os.environ.get(SHARE_VARIABLE, "").split(os.pathsep)), *further]
-    try:
-        share = settings.describe([project, *named])
-    except ConfigError:
-        share = settings.describe(named)
-    return _Share(*(share or Share({}, {}, [])))
-
-
-class _Share(Share):
-    named: Sequence[str] = ()
+    return settings.describe(named, [project]) or Share({}, {}, [])
 
 
 def select(share: Share, tops: Iterable[str], skipped: Collection[str]) -> Selection:
@@ -57,6 +49,4 @@ def keep_host_for(copy: str) -> None:
     """In a job's runner, keep an autoscaler from stopping this host until the changes in a copy are fetched."""
     session = require_running()
     with session.reactor.turn():
-        session.core.effects.append(
-            Send(session.core.node, CopyReport(CopyEvent.JOB_STARTED, "", os.fsencode(copy), b""))
-        )
+        session.core.effects.append(Send(session.core.node, JobFiles(os.fsencode(copy))))

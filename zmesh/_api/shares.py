@@ -23,8 +23,13 @@ def is_shared(path: str) -> bool:
 
 
 def locate(path: str) -> str:
-    """Return where this host has a path of the program's machine. It differs only on a host without user namespaces."""
+    """Return where this host has a path of the program's machine. It differs only on a host with limits."""
     return shared.locate(path)
+
+
+def working_directory(path: str) -> str:
+    """Return where this host runs the commands of a program that is in this directory."""
+    return shared.working_directory(path)
 
 
 def repeatable_changes() -> AbstractContextManager[None]:

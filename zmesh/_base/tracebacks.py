@@ -16,6 +16,7 @@ from zmesh.exceptions import InternalError, MeshError
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Error = TypeVar("Error", bound=BaseException)
 
 USER_FACING_ERRORS = (MeshError, KeyboardInterrupt)  # public functions pass these to `shorten`
 _exiting = threading.Event()
@@ -154,3 +155,14 @@ def _caller(skipped: int = 0) -> FrameType | None:
 
 def _is_ours(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__", "")).startswith("zmesh.")
+
+
+def as_refusal(error: Error) -> Error:
+    """Mark the error of a task to which zmesh has refused a file, and return it. The mark survives pickling."""
+    vars(error)["_zmesh_refusal"] = True
+    return error
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether `as_refusal` has marked an error."""
+    return "_zmesh_refusal" in vars(error)

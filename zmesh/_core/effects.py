@@ -202,14 +202,13 @@ class CompareVersions:
 
 
 @dataclass(slots=True)
-class CopyReported:
-    """Take note of a worker's CopyReport message."""
+class AnswerWorker:
+    """Handle a worker's FilesRequest."""
 
     worker: PeerID
-    event: int
-    host: str
-    path: bytes
-    detail: bytes
+    request: int
+    kind: str
+    data: bytes
 
 
 @dataclass(slots=True)
@@ -415,7 +414,7 @@ Effect = (
     | FlushOutput
     | Warn
     | CompareVersions
-    | CopyReported
+    | AnswerWorker
     | UnhandledError
     | Publish
     | Subscribe

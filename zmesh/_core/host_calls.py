@@ -23,7 +23,6 @@ class HostCalls:
         reserve, release: Reserve and free bytes of the store for inline values.
         segment_state: Returns a segment's Residency, or None if it is unknown; see _core/store/spilling.py.
         has_segments: Returns whether this node stores any segment that a given process wrote.
-        has_task_files: Returns whether tasks have written files in the copy of a program's directory at a path.
         has_job_files: Returns whether the copy in which a submitted command has run has files to be fetched.
         address: Returns the address at which remote drivers can connect to this node, or None.
         announce: Called with (load, now, urgent) to gossip this node's load to all members.
@@ -44,7 +43,6 @@ class HostCalls:
         keep_metrics: Stores the metrics of a driver that is exiting.
         share_ability: What this host can mount, and what limits that; see _runtime/share/ability.py.
         share_frame: Called with (job, node, frame) to pass another node's frame to the agent of shared directories.
-        check_share: Called with (job, configuration, callback) to learn why workers could not see a job's directories.
         drain_writes: Called with (job, PID, callback) before a worker is killed at exit, to let it finish shared files.
         name_writes: Called with (job, hosts, callback) to learn which shared files of a local job those are writing.
         waits_for_share: Called with (job, PID). Returns whether that worker waits for the program's machine.
@@ -59,7 +57,6 @@ class HostCalls:
     release: Callable[[int], None] = lambda nbytes: None
     segment_state: Callable[[int], str | None] = lambda segment: "resident"
     has_segments: Callable[[PeerID], bool] = lambda peer: True
-    has_task_files: Callable[[bytes], bool] = lambda copy: False
     has_job_files: Callable[[bytes], bool] = lambda copy: False
     address: Callable[[], Address | None] = lambda: None
     announce: Callable[[dict[str, Any], float, bool], None] = lambda load, now, urgent: None
@@ -77,7 +74,6 @@ class HostCalls:
     keep_metrics: Callable[[list[Any]], None] = lambda rows: None
     share_ability: tuple[str, ...] = ()
     share_frame: Callable[[PeerID, NodeID, bytes], None] = lambda job, node, frame: None
-    check_share: Callable[[PeerID, dict[str, Any], Callable[[str], None]], None] = lambda job, config, then: then("")
     drain_writes: Callable[[PeerID, int, Callable[[], None]], None] = lambda job, pid, then: then()
     name_writes: Callable[[PeerID, list[NodeID], Callable[[list[str]], None]], None] = lambda job, hosts, then: then([])
     waits_for_share: Callable[[PeerID, int], bool] = lambda job, pid: False

@@ -337,10 +337,8 @@ def packages_of(described: Mapping[str, Any]) -> list[Any]:
 
 def packages_in(options: Mapping[str, Any]) -> list[Any]:
     """Return all packages that a function's options refer to, each as [digest, ObjectID, ...]."""
-    program = [options["program"]] if "program" in options else []
-    if program and not isinstance(layers := program[0][1], bytes):  # see _runtime/files/sending/revisions.py
-        program = list(layers)
-    return [*program, *packages_of(options.get("env", {}))]
+    of_program = [options[name] for name in ("code", "snapshot") if name in options]
+    return [*of_program, *packages_of(options.get("env", {}))]
 
 
 def requirements(lines: list[str]) -> Requirements:

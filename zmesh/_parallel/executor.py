@@ -37,6 +37,7 @@ from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
+from zmesh._parallel.refusals import Refusals
 from zmesh._parallel.slices import SlicedMap, any_chunk_failed, calls_expected, cut_front, record_overhead
 from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import WorkerExit
@@ -135,6 +136,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._health = _health_of(self._idle, self._active)
         self._busy = 0  # number of threads that serve a worker
         self._broken: Any = ""  # why no worker can start
+        self._refusals = Refusals()
         self._closed = False
         self._killed = False
         self._done = 0  # number of calls that have finished
@@ -177,8 +179,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return results
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
-        if (spec := self._placement.first_spec) is not None and (session := get_current()) is not None:
-            session.tasks.check_sent_files(spec)
         self._initial.record()
         return self._capturer.capture(function)
 
@@ -337,10 +337,15 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             self._exits.begin(worker)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
-        """Shut down and wait. After Ctrl-C, kill running calls instead of waiting for them."""
+        """Shut down and wait. After Ctrl-C, kill running calls instead of waiting for them.
+
+        If the mesh could not run calls, and the program has seen none of their errors, this raises the first.
+        """
         if kind is KeyboardInterrupt:
             self.kill_workers()
         self.shutdown()
+        if kind is None:
+            self._refusals.check()
 
     def kill_workers(self) -> None:
         """Kill the workers and stop accepting calls. Does not block.
@@ -568,6 +573,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                         call.function.variables.check_missed()
                     ref = worker.send(call)
                 except BaseException as error:  # a value cannot be pickled, and user code may raise anything
+                    self._refusals.add_if_of_mesh(error)
                     call.future.set_exception(error)
                 else:
                     refs.append(ref)
@@ -596,11 +602,13 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         except TaskError as error:
             worker.locate()
             self._health.failed(worker.host, error)
-            call.future.set_exception(_original(error))
+            self._refusals.add_if_of_files(original := _original(error))
+            call.future.set_exception(original)
         except BaseException as error:  # to unpickle the result runs user code
             if isinstance(error.__cause__, RemoteTraceback):  # the call raised it
                 worker.locate()
                 self._health.failed(worker.host, error)
+                self._refusals.add_if_of_files(error)
                 call.future.set_exception(_with_traceback(error, error))
             elif isinstance(error, TaskCancelledError) and id(ref) in withdrawn:  # else an argument was cancelled
                 self._requeue(call)
@@ -610,9 +618,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                     self._requeue(call)
                 else:
                     self._health.failed(worker.host, error)
-                    self._fail_call(call, error)
+                    self._fail_call(call, error, has_started=worker.has_replied)
                 return False
             else:
+                self._refusals.add_if_of_mesh(error)
                 call.future.set_exception(error)
         return True
 
@@ -623,9 +632,11 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             with contextlib.suppress(RuntimeError):  # the program ends: the threads that still run will do it
                 self._add_thread()
 
-    def _fail_call(self, call: Call, error: ActorError) -> None:
+    def _fail_call(self, call: Call, error: ActorError, *, has_started: bool) -> None:
         """Fail a call whose worker has died. If no worker can start, fail all calls."""
         calls = [call]
+        may_have_run = has_started or getattr(error, "may_have_run", True) or self._killed
+        is_of_initializer = self._initializer is not None and getattr(error, "actor_init_failed", False)
         if getattr(error, "actor_init_failed", False):
             with self._dispatch_lock:
                 self._broken = f"the initializer failed: {error}"
@@ -635,6 +646,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             if one.begin():
                 broken = standard.BrokenProcessPool(self._broken or str(error))
                 broken.__cause__ = error
+                if not (may_have_run or is_of_initializer):
+                    self._refusals.add(broken)
                 one.future.set_exception(broken)
 
 

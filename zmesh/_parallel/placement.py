@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._core.output.lines import POOL_WORKER
-from zmesh._core.records import Spec
 from zmesh._options.actors import as_task
 from zmesh._parallel.parallel_map import needs_of
 from zmesh._parallel.worker import Worker
@@ -36,13 +35,11 @@ class Placement:
     Attributes:
         needs: The resources that one worker uses, or {} if the options tie the workers to certain hosts.
         is_automatic: The options leave the choice of hosts to this class.
-        first_spec: That of the first worker, which says what files it got.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         factory: Any = remote(Worker)
         self._is_own = not options.get("name")  # a named actor may belong to another process
-        self.first_spec: Spec | None = None
         self._classes = {"": factory.options(**{"num_cpus": 0, "scheduling_strategy": "SPREAD", **options})}
         is_tied = any(options.get(name) for name in (*_STRATEGY_OPTIONS, "label_selector"))
         self.is_automatic = not is_tied and not any(options.get(name) for name in _PLACING_OPTIONS)
@@ -67,7 +64,6 @@ class Placement:
         cls = self._classes[node]
         cls._description = replace(cls._description, name=POOL_WORKER)
         worker = cls.remote(*arguments())
-        self.first_spec = self.first_spec or (worker._entry.actor.creation.spec if self._is_own else None)
         return worker
 
 

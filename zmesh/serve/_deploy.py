@@ -34,7 +34,6 @@ _ABORT_TIMEOUT_S = 5.0  # a controller that does not reply within this time is a
 # For this many seconds, a starting process is checked for a shortage of file descriptors on the node. A shortage that
 # then lasts equally long is reported.
 _OPEN_FILES_TIMEOUT_S = 5.0
-_OUTDATED_TIMEOUT_S = 10.0  # a replica that has not checked its files by then counts as outdated
 _RESOURCE_TOLERANCE = 0.01  # for the rounding of fractional amounts
 _STARTUP_OPTIONS = (  # options that a replica reads when it starts
     "ray_actor_options",
@@ -169,9 +168,8 @@ def _why_replace(
 ) -> str:
     """Return the reason why a running application needs new replicas, or "" if it does not.
 
-    A program that repeats an identical `serve.run` must want new replicas, for a reason that zmesh cannot see, such as
-    new weights in a bucket. `zmesh serve deploy`, which sets `source`, is declarative instead: it leaves an unchanged
-    application running.
+    Only a change of the scaling, the route or `user_config` keeps replicas. Whoever repeats an identical deployment
+    must want new ones, for a reason that zmesh cannot see, such as new weights.
     """
     old_prefix, old_options = running.config[1]
     if running.digest != digest or (old_prefix is None) != (prefix is None):
@@ -189,29 +187,11 @@ def _why_replace(
         for name, new in options.items()
         for field in fields(new)
     )
-    if not source and is_repeated:
-        return "serve.run was repeated unchanged"
+    if is_repeated:
+        return "it was deployed again unchanged"
     if not source and internal.has_ray_semantics():
         return "serve.run always does so with ray_semantics"
-    if _has_outdated_replica(running):
-        return "a module or file that they loaded has changed, or they did not check that in time"
     return ""
-
-
-def _has_outdated_replica(running: AppEntry) -> bool:
-    """Return whether the files of a replica have changed since it started."""
-    calls = [
-        replica.is_outdated.remote()
-        for deployment in running.deployments.values()
-        for _, replica in deployment.replicas.values()
-    ]
-    if calls and api.wait(calls, num_returns=len(calls), timeout=_OUTDATED_TIMEOUT_S)[1]:
-        return True
-    for call in calls:
-        with contextlib.suppress(MeshError):  # the replica has stopped
-            if api.get(call):
-                return True
-    return False
 
 
 def _fit_on_any_host(deployments: Collection[DeploymentOptions]) -> bool:

@@ -268,9 +268,6 @@ class Pool(SentAsStub, standard.Pool):
         self._check_running()
         return self
 
-    def __exit__(self, *exc: object) -> None:
-        self.terminate()
-
     def _check_running(self) -> None:
         if self._state != standard.RUN:
             raise ValueError("Pool not running")
@@ -388,12 +385,22 @@ class Pool(SentAsStub, standard.Pool):
         self._executor.kill_workers()
 
     def join(self) -> None:
-        """Wait until all calls have finished and the workers have exited. Call `close` or `terminate` first."""
+        """Wait until all calls have finished and the workers have exited. Call `close` or `terminate` first.
+
+        If the mesh could not run calls, and the program has seen none of their errors, this raises the first.
+        """
         if self._state == standard.RUN:
             raise ValueError("Pool is still running")
         for feeder in self._feeders:
             feeder.thread.join()
         self._executor.shutdown()
+        self._executor._refusals.check()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
+        """Call `terminate`, and then raise as `join` does."""
+        self.terminate()
+        if kind is None:
+            self._executor._refusals.check()
 
 
 def _chained(chunks: list[list[Any]]) -> list[Any]:

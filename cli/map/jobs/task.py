@@ -91,9 +91,8 @@ class Outcome(NamedTuple):
 
 OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
 # What a worker yields: the outcomes of finished jobs, a chunk of live output, or an integer n. The integer asks the
-# `zmesh map` process to requeue the last n jobs of the batch, which have not started. None says that no job has
-# started, because the worker's node has joined during the run, and must be surveyed first.
-WorkerReport = list[Outcome] | OutputChunk | int | None
+# `zmesh map` process to requeue the last n jobs of the batch, which have not started.
+WorkerReport = list[Outcome] | OutputChunk | int
 
 
 class BatchJournal:

@@ -17,7 +17,6 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-import zmesh
 from zmesh import _system
 from zmesh._api import shares
 from zmesh.exceptions import MeshError
@@ -29,14 +28,6 @@ from .task import STDERR, STDOUT, Data, JobEnvironment, Outcome, OutputChunk, Ta
 MIN_FREE_BYTES = 8192  # a file system with less free space than this is considered full
 STALL_S = 0.05  # if a job takes longer than this, the rest of its batch is requeued for other workers
 REPORT_INTERVAL_S = 0.05  # interval at which the outcomes of short jobs are reported
-
-
-def run_if_admitted(nodes: frozenset[str], work: Any, tasks: Sequence[Any]) -> Iterator[Any]:
-    """Call `run` or `stream` on these nodes only. One that joins during a run must be surveyed first."""
-    if zmesh.get_runtime_context().get_node_id() in nodes:
-        yield from work(tasks)
-    elif tasks:
-        yield None
 
 
 def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport]:
@@ -135,7 +126,7 @@ def _directory(path: str) -> Iterator[None]:
     As in GNU parallel, the directory is created if it does not exist on a remote host. A job that ran in some other
     directory could damage that directory, or lose the files that it writes.
     """
-    path = shares.locate(path)
+    path = shares.working_directory(path)
     previous = os.open(".", _system.DIRECTORY_HANDLE)
     try:
         try:

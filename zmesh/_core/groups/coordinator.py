@@ -169,11 +169,6 @@ class GroupCoordinator:
         others = {node: total for node, total in remote.totals.items() if node not in remote.foreign}
         return {self._node: self._resources.total, **others}
 
-    def _admitted(self, group: Group, nodes: dict[NodeID, Shape]) -> dict[NodeID, Shape]:
-        """Omit the nodes that cannot see the shared directories of a group's job."""
-        left_out = self._remote_nodes.left_out.get(group.job)
-        return {node: shape for node, shape in nodes.items() if node not in left_out} if left_out else nodes
-
     def name_holder(self, group: bytes) -> bytes:
         """Return the ID under which a group's name is registered: the group's ID with this node's ID as its prefix.
 
@@ -454,7 +449,6 @@ class GroupCoordinator:
 
     def _search(self, group: Group, lost: dict[int, Shape], free: dict[NodeID, Shape]) -> packing.Plan:
         """Find nodes for the unplaced bundles. Results are cached, because a waiting group retries often."""
-        free = self._admitted(group, free)
         problem = (list(group.nodes), free)
         outcome = next((known for earlier, known in group.searches if earlier == problem), None)
         if outcome is None:
@@ -508,7 +502,7 @@ class GroupCoordinator:
         self._set_state(
             group,
             INFEASIBLE,
-            packing.explain_infeasible(group.strategy, group.bundles, self._admitted(group, self._totals())),
+            packing.explain_infeasible(group.strategy, group.bundles, self._totals()),
         )
 
     def _remove(self, group: Group, text: str, now: float) -> None:

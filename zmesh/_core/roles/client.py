@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from zmesh._core import host_names
 from zmesh._core.actors.caller import ActorCalls
-from zmesh._core.effects import CompareVersions, CopyReported, Effect, Recycle, Send, UnmapSegments, Warn
+from zmesh._core.effects import AnswerWorker, CompareVersions, Effect, Recycle, Send, UnmapSegments, Warn
 from zmesh._core.groups.client_side import ClientGroups
 from zmesh._core.links.direct_links import DirectLinks
 from zmesh._core.links.reliable_link import Links
@@ -59,9 +59,10 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
 from zmesh._wire.messages import (
     ERROR,
     INLINE,
-    CopyReport,
     Failure,
     Fetched,
+    FilesReply,
+    FilesRequest,
     MembersChanged,
     NodeGone,
     PackageVersions,
@@ -413,9 +414,9 @@ class ClientCore:
         if task is not None and type(task) is not Creation:
             self.unresolved.cancel(task, now, force=message.force and type(task) is Task, recursive=message.recursive)
 
-    def _copy_report(self, peer: PeerID, m: CopyReport, now: float) -> None:
+    def _files_request(self, peer: PeerID, m: FilesRequest, now: float) -> None:
         del now
-        self.effects.append(CopyReported(peer, m.event, m.host, m.path, m.detail))
+        self.effects.append(AnswerWorker(peer, m.request, m.kind, m.data))
 
     def _warned(self, peer: PeerID, message: Warned, now: float) -> None:
         del peer, now
@@ -524,7 +525,8 @@ class ClientCore:
         Fetched: ("", _fetched),
         Uncounted: ("", _uncounted),
         CancelObject: ("", _cancel_object),
-        CopyReport: ("", _copy_report),
+        FilesRequest: ("", _files_request),
+        FilesReply: ("", lambda self, _, m, now: self.tickets.answered(m.request, INLINE, m)),
         Warned: ("", _warned),
         WritesLost: ("", _writes_lost),
         WritesNamed: ("", lambda self, _, m, now: self.tickets.answered(m.request, INLINE, m.paths)),

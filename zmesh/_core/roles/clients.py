@@ -6,10 +6,9 @@ from zmesh._core.effects import Effect, Prepare, ReadOutput, Send
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.host_names import host_name, shared_names
 from zmesh._core.records import Client, ClientKind
-from zmesh._core.scheduling.remote_nodes import UNDECIDED, RemoteNodes
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import STARTING, Worker, template_of
-from zmesh._core.shapes import host_of
 from zmesh._core.timers import Timers
 from zmesh._version import __version__
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
@@ -83,7 +82,6 @@ class Clients:
     def job_ended(self, job: PeerID) -> None:
         """Drop the stored configuration of a job that has ended."""
         self._remote_configs.pop(job, None)
-        self._remote_nodes.left_out.pop(job, None)
         self._host.stop_share(job)
 
     def greet(self, peer: PeerID, message: Hello, worker: Worker | None, now: float) -> bool:
@@ -93,7 +91,7 @@ class Clients:
         """
         refused = self._refusal(message, worker)
         if self._remote_nodes.totals and not refused:
-            self.send_members(peer)
+            self._effects.append(Send(peer, self._members()))
         if self._leaves_s is not None and not refused:
             self._effects.append(Send(peer, HostLeaves(max(0.0, self._leaves_s - now))))
         # Send Welcome last, because the client proceeds as soon as it receives that message.
@@ -147,28 +145,10 @@ class Clients:
     def _send_members(self, now: float) -> None:
         del now
         self._timer = 0
-        self._effects += [Send(peer, self._members(peer)) for peer in self.local]
+        self._effects += [Send(peer, self._members()) for peer in self.local]
 
-    def send_members(self, peer: PeerID) -> None:
-        """Tell one client about the members now."""
-        self._effects.append(Send(peer, self._members(peer)))
-
-    def left_out(self, peer: PeerID) -> dict[NodeID, str]:
-        """Return the members that do not work for a client's job, and why."""
-        return self._remote_nodes.left_out.get(self._job_of(peer), {})
-
-    def _job_of(self, peer: PeerID) -> PeerID:
-        return (self.local[peer].job if peer in self.local else b"") or peer
-
-    def of_job(self, job: PeerID) -> list[PeerID]:
-        """Return the driver of a job, if it is here, and the workers that were started for it."""
-        return [peer for peer in self.local if self._job_of(peer) == job]
-
-    def _members(self, peer: PeerID) -> MembersChanged:
-        usable = self._remote_nodes.usable
-        if left_out := self.left_out(peer):
-            usable = [total for total in usable if left_out.get(host_of(total), UNDECIDED) == UNDECIDED]
-        totals = [dict(self._resources.total), *map(dict, usable)]
+    def _members(self) -> MembersChanged:
+        totals = [dict(self._resources.total), *map(dict, self._remote_nodes.usable)]
         hosts = [(node, name) for node in (self._node, *self._remote_nodes.totals) if (name := host_name(node))]
         shared = shared_names()
         addresses = [(node, shared[node]) for node, _ in hosts if node in shared]

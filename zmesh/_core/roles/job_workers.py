@@ -19,9 +19,8 @@ from zmesh._wire.messages import (
     KILL_JOB_ENDED,
     Ack,
     Blocked,
-    CopyEvent,
-    CopyReport,
     EndJob,
+    JobFiles,
     Kill,
     Stop,
     Unblocked,
@@ -63,7 +62,7 @@ class JobWorkers:
             Unblocked: self._unblocked,
             Kill: self._kill,
             EndJob: self._end_job,
-            CopyReport: self._copy_report,
+            JobFiles: self._job_files,
             Warned: self._warned,
         }
 
@@ -78,12 +77,9 @@ class JobWorkers:
                 # The objects that the worker has shared outlive it, because the node keeps them.
                 self._matchmaking.stop(worker, job_ended=True)
 
-    def _copy_report(self, peer: PeerID, message: CopyReport, now: float) -> None:
-        worker = self._matchmaking.workers.get(peer)
-        if worker is not None and message.event == CopyEvent.JOB_STARTED:
+    def _job_files(self, peer: PeerID, message: JobFiles, now: float) -> None:
+        if (worker := self._matchmaking.workers.get(peer)) is not None:
             self.files.command_started(worker, message.path, now)
-        elif worker is not None and worker.job not in (b"", peer) and self._clients.alive(worker.job):
-            self.files.reported(worker, message)
 
     def _warned(self, peer: PeerID, message: Warned, now: float) -> None:
         del peer, now
@@ -244,7 +240,7 @@ class JobWorkers:
     def worker_ended(self, worker: Worker) -> None:
         """Handle a worker's exit. The shared-memory segments that hold its results are kept while its job is alive."""
         is_alive = bool(worker.job) and self._clients.alive(worker.job)
-        self.files.worker_ended(worker, is_job_running=is_alive and worker.job not in self._ending)
+        self.files.worker_ended(worker)
         if is_alive:
             ended = self._ended.setdefault(worker.job, [])
             ended[:] = [*filter(self._host.has_segments, ended), worker.peer]
@@ -255,7 +251,6 @@ class JobWorkers:
     def job_ended(self, job: PeerID) -> None:
         """Stop the workers of a finished local or remote job, and free the workers' unshared objects."""
         self._clients.job_ended(job)
-        self.files.job_ended(job)
         self._ending.pop(job, None)
         ended = self._ended.pop(job, [])
         if ended:

@@ -378,7 +378,6 @@ class NodeCore:
         if self.clients.greet(peer, message, worker, now) and worker is not None:
             worker.pid = message.pid
             self.matchmaking.worker_registered(worker, now)
-        self.shares.client_joined(peer, peer if worker is None else worker.job)
 
     def _demand(self, peer: PeerID, m: Demand, now: float) -> None:
         self.stalled_programs.heard_from(peer, now)
@@ -549,7 +548,6 @@ class NodeCore:
                 self.actors.names.met(now)
             self.dead_holders.node_came_back(node)
             self.unknown_nodes.met(node, now)
-            self.shares.link_restarted(node)
             self.actors.names.members_changed(now)
             self.clients.members_changed(now)
             self.groups.coordinator.retry_waiting(now)
@@ -639,7 +637,6 @@ class NodeCore:
             self._forget_member(node, why if self.resources.total else WAS_OFFLINE, now)
             self.remote_nodes.up(node, total, foreign=foreign)
             self.dead_holders.node_came_back(node)
-            self.shares.link_restarted(node)
             self.actors.names.declared_dead(now)
             self.actors.names.members_changed(now)
 

@@ -1,35 +1,26 @@
-"""Routes the frames of shared directories, and decides which hosts may work for a job that shares some."""
+"""Routes the frames of shared directories, and what their mounts report about workers."""
 
 from collections.abc import Callable
 from typing import Any
 
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_calls import HostCalls
-from zmesh._core.host_names import node_text
 from zmesh._core.roles.clients import Clients
 from zmesh._core.scheduling.matchmaking import Matchmaking
-from zmesh._core.scheduling.remote_nodes import UNDECIDED, RemoteNodes
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.workers import Worker
-from zmesh._wire.constraints import for_other_nodes, shares_directories
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import (
-    CheckShare,
     InputChanged,
     NameWrites,
-    ShareChecked,
     ShareFrame,
-    Warned,
     WritesLost,
     WritesNamed,
 )
 
 
 class Shares:
-    """One node's part in shared directories. It maintains `RemoteNodes.left_out`.
-
-    A member that has announced that it can mount is always used. Any other is asked once for each job, since it may
-    have the very same directories.
-    """
+    """One node's part in shared directories."""
 
     def __init__(
         self,
@@ -44,78 +35,14 @@ class Shares:
         self._clients = clients
         self._remote_nodes = remote_nodes
         self._matchmaking = matchmaking
-        self._doubtful: dict[NodeID, None] = {}  # the members that cannot mount
         self.node_handlers: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             ShareFrame: self._frame,
-            CheckShare: self._check,
-            ShareChecked: self._checked,
             InputChanged: self._pass_on,
         }
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             InputChanged: self._child_changed_input,
             NameWrites: self._name_writes,
         }
-
-    def member_up(self, node: NodeID, can_mount: bool) -> None:
-        """Record what a member has announced, before it becomes usable."""
-        if not can_mount and node not in self._doubtful:
-            self._doubtful[node] = None
-            for job in self._remote_nodes.left_out:
-                self._doubt(job, node)
-
-    def link_restarted(self, node: NodeID) -> None:
-        """Repeat the questions that a member may have lost."""
-        for job, hosts in self._remote_nodes.left_out.items():
-            if hosts.get(node) == UNDECIDED:
-                self._doubt(job, node)
-
-    def member_down(self, node: NodeID) -> None:
-        """Forget a member."""
-        self._doubtful.pop(node, None)
-        for hosts in self._remote_nodes.left_out.values():
-            hosts.pop(node, None)
-
-    def client_joined(self, peer: PeerID, job: PeerID) -> None:
-        """Begin to choose hosts for the job of a new client, or tell the client what has been decided."""
-        if self._remote_nodes.left_out.get(job):
-            self._clients.send_members(peer)
-        if job not in self._remote_nodes.left_out and shares_directories(self._clients.config_of(job), job):
-            self._remote_nodes.left_out[job] = {}
-            for node in self._doubtful:
-                self._doubt(job, node)
-
-    def _doubt(self, job: PeerID, node: NodeID) -> None:
-        if node != job[:NODE_ID_BYTES]:
-            self._remote_nodes.left_out[job][node] = UNDECIDED
-            config = for_other_nodes(self._clients.config_of(job))
-            self._effects.append(Send(node_peer(node), CheckShare(job, config)))
-
-    def _leave_out(self, job: PeerID, node: NodeID, problem: str) -> None:
-        self._remote_nodes.left_out[job][node] = problem
-        if job in self._clients.local:
-            text = f"leaving out {node_text(node)}, which cannot see the shared directories: {problem}"
-            self._effects.append(Send(job, Warned(job, "share.host_left_out", text, text)))
-        for peer in self._clients.of_job(job):
-            self._clients.send_members(peer)
-
-    def _check(self, node: NodeID, message: CheckShare, now: float) -> None:
-        def reply(problem: str) -> None:
-            self._effects.append(Send(node_peer(node), ShareChecked(message.job, problem)))
-
-        if self._clients.alive(message.job) and shares_directories(message.config, message.job):
-            self._host.check_share(message.job, message.config, reply)
-        else:
-            reply("it does not know the program's machine")
-
-    def _checked(self, node: NodeID, message: ShareChecked, now: float) -> None:
-        hosts = self._remote_nodes.left_out.get(message.job, {})
-        if hosts.get(node) != UNDECIDED:
-            return
-        if message.problem:
-            self._leave_out(message.job, node, message.problem)
-        else:
-            del hosts[node]
-        self._matchmaking.reconsider(message.job, now)
 
     def _frame(self, node: NodeID, message: ShareFrame, now: float) -> None:
         if self._clients.alive(message.job):

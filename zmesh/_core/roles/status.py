@@ -273,7 +273,7 @@ class NodeStatus:
             worker.allocation is not None and worker.victim not in spared
             for worker in self._matchmaking.workers.values()
         )
-        return programs + workers + len(self._resources.bundles) + len(self._files.jobs) + len(self._files.unfetched)
+        return programs + workers + len(self._resources.bundles) + len(self._files.unfetched)
 
     def _spared(self) -> dict[PeerID, bool]:
         """Return the owner processes that should not prevent the autoscaler from stopping this host.
@@ -289,13 +289,9 @@ class NodeStatus:
 
     def _ask_status(self, peer: PeerID, m: StatusRequest, now: float) -> None:
         status = self.brief() | {"accepts_work": self._accepts_work(now)} if m.brief else self.all()
-        if m.brief and self._files.jobs:
-            status["jobs_with_files"] = [job.hex() for job in self._files.jobs]
         if m.packages:
             status["packages"] = self._host.packages()
             status["conda_packages"] = self._host.conda_packages()
-        if m.brief and (left_out := self._clients.left_out(peer)):
-            status["left_out"] = {node.hex(): why for node, why in left_out.items()}
         self._effects.append(Send(peer, StatusReply(m.request, status)))
 
     def brief(self) -> dict[str, Any]:

@@ -45,7 +45,7 @@ from zmesh._core.scheduling.workers import (
 from zmesh._core.shapes import ShapeKey, add_to, shape_key
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import OWNER_ENVIRONMENT, is_constraint, shares_directories
-from zmesh._wire.ids import TOKEN_BYTES, NodeID, PeerID, local_peer
+from zmesh._wire.ids import NODE_ID_BYTES, TOKEN_BYTES, NodeID, PeerID, local_peer
 from zmesh._wire.messages import UNIT, Attach, Demand, Detach, Shape, Stop
 from zmesh._wire.messages.waiting import Infeasible
 
@@ -146,8 +146,9 @@ class Matchmaking:
             self._orders += 1
             demand = self.demands[client, key] = ClientDemand(client, request.job, dict(shape), key, self._orders)
             config = self._context.job_config(demand.job)
-            if shares_directories(config, demand.job) and demand.environment != OWNER_ENVIRONMENT:
-                demand.shares, demand.left_out = True, self._remote_nodes.left_out.get(demand.job, {})
+            needs_view = demand.job[:NODE_ID_BYTES] != self._node or bool(config.get("share_locally"))
+            is_owner = demand.environment == OWNER_ENVIRONMENT
+            demand.shares = needs_view and not is_owner and shares_directories(config, demand.job)
         if not demand.workers:  # the client wanted no workers until now, so earlier refusals are out of date
             demand.refused = demand.no_room_sent = False
         demand.is_remote, demand.number = bool(lease), lease
@@ -170,26 +171,9 @@ class Matchmaking:
             demand.waits_for = self._remote_nodes.explain(demand.needs, self._resources.missing)
             demand.workers = 0
             self._effects.append(Send(client, Infeasible(dict(shape), demand.waits_for)))
-        if not lease:
-            self._refuse_if_left_out(demand)
         self._forget_empty(demand)
         self._watch_surplus(demand, now)
         self.match(now)
-
-    def reconsider(self, job: PeerID, now: float) -> None:
-        """Handle a change in the members that are left out for a job."""
-        for demand in self.own():
-            if demand.job == job:
-                self._refuse_if_left_out(demand)
-        self.match(now)
-
-    def _refuse_if_left_out(self, demand: ClientDemand) -> None:
-        if not (demand.left_out and demand.workers):
-            return
-        needs_others = self._resources.missing(demand.needs) or not self._limits.workers_max
-        if needs_others and (why := self._remote_nodes.why_left_out(demand.needs, demand.left_out)):
-            demand.workers, demand.waits_for = 0, why
-            self._effects.append(Send(demand.client, Infeasible(dict(demand.shape), why, left_out=True)))
 
     def _take_back(self, worker: Worker | None, epoch: int, now: float) -> None:
         """Free a worker that its client has returned, unless the worker is already being detached."""

@@ -117,8 +117,8 @@ class NodeLeases:
         return sorted(demands, key=lambda demand: demand.leased)
 
     def _use_offers(self, demand: ClientDemand, thieves: list[NodeID]) -> None:
-        if demand.avoid or demand.left_out:
-            thieves = [thief for thief in thieves if thief not in demand.avoid and thief not in demand.left_out]
+        if demand.avoid:
+            thieves = [thief for thief in thieves if thief not in demand.avoid]
         for thief in thieves:
             if demand.overflow <= 0:
                 return
@@ -159,8 +159,6 @@ class NodeLeases:
             self._effects.append(Send(demand.client, NoRoom(dict(demand.shape))))
 
     def _lease(self, demand: ClientDemand, thief: NodeID, workers: int) -> None:
-        if thief in demand.left_out:
-            return
         lease = self._leases.setdefault((demand.client, demand.key), {}).setdefault(thief, Lease())
         self._resize(demand, thief, lease, lease.workers + workers, lease.pending)
         demand.overflow = max(0, demand.overflow - workers)

@@ -5,7 +5,7 @@ report the client's death. As a result, no state is left behind for dead clients
 affected nodes. Membership itself is tracked in _core/members/membership.py.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_names import node_text
@@ -14,8 +14,6 @@ from zmesh._core.shapes import amount_text
 from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import PeersGone, Shape, WatchPeers
-
-UNDECIDED = "it has not yet said whether it can see them"
 
 
 class RemoteNodes:
@@ -31,8 +29,6 @@ class RemoteNodes:
         # The Python version of each member whose minor version differs from ours. Such a member cannot load our
         # functions.
         self.foreign: dict[NodeID, str] = {}
-        # For each job with shared directories, the members that do not work for it, and why; see roles/shares.py.
-        self.left_out: dict[PeerID, dict[NodeID, str]] = {}
         self._watched: dict[NodeID, dict[PeerID, bool]] = {}  # for each node, the clients whose death it must report
         self._watchers: dict[PeerID, dict[NodeID, bool]] = {}  # for each local client, the nodes to notify of its death
 
@@ -103,13 +99,6 @@ class RemoteNodes:
         """
         for node in self._watchers.pop(peer, {}):
             self._effects.append(Send(node_peer(node), PeersGone([peer])))
-
-    def why_left_out(self, shape: Shape, left_out: Mapping[NodeID, str]) -> str:
-        """If all members that could run a resource shape are left out for good, return why. Otherwise return ""."""
-        nodes = [node for node, total in self.hosts.items() if provides(total, shape) and node not in self.foreign]
-        if not nodes or any(left_out.get(node, UNDECIDED) == UNDECIDED for node in nodes):
-            return ""
-        return f"{node_text(nodes[0])} could run it, but cannot see the shared directories: {left_out[nodes[0]]}"
 
     def can_run(self, shape: Shape) -> bool:
         """Whether some other member has enough total resources to run a task of this resource shape."""

@@ -1,6 +1,6 @@
 """The records that matchmaking.py keeps about a node's workers and about its clients' requests for workers."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -96,7 +96,6 @@ class ClientDemand:
     suspended_workers: int = 0  # the value of `workers` to restore when the client responds again
     avoid: Sequence[NodeID] = ()  # nodes whose workers the client would not use
     shares: bool = False  # whether the workers must see their job's shared directories
-    left_out: Mapping[NodeID, str] = field(default_factory=dict)  # the nodes whose workers would not; see RemoteNodes
     hosts: dict[NodeID, int] = field(default_factory=dict)  # how many of the workers should be on certain nodes
     has_new_hosts: bool = False  # whether those nodes have yet to be asked
     depth: int = 0

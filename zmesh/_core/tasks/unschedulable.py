@@ -80,9 +80,6 @@ class Unschedulable:
         """Handle the local node's report that no node can provide a resource shape."""
         del peer
         key = shape_key(message.shape)
-        if message.left_out:  # such members look as if they had departed, but will not return
-            needs = without_environment(message.shape)
-            self._departed = [(total, until_s) for total, until_s in self._departed if not provides(total, needs)]
         if key in self._victim.queues:
             self._victim.refused(self._victim.queues[key])
         if key in self._explained:

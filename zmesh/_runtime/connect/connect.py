@@ -10,6 +10,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from zmesh._runtime.host import processes, rundir, time_slices
+from zmesh._runtime.share import settings as share_settings
 from zmesh.exceptions import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
@@ -67,8 +68,9 @@ def connect(
     """Find or start a node and connect to it. `zmesh.init` documents the values that `name` can have.
 
     Args:
-        settings: the options for a node that this call starts; see _runtime/host/capacity.py. "preload" and "share"
-            apply only to this job. "worker_ahead" requests a worker before the session's modules are imported.
+        settings: the options for a node that this call starts; see _runtime/host/capacity.py. "preload" applies only to
+            this job, and "share" holds the arguments of `share.settings.describe`.
+            "worker_ahead" requests a worker before the session's modules are imported.
         parent_node: in a forked child, the run directory of the parent's node. That node is used if it is still
             running.
 
@@ -77,7 +79,8 @@ def connect(
         ConfigError: a setting is invalid.
     """
     preload, worker_ahead = settings.pop("preload", ()), settings.pop("worker_ahead", False)
-    share = settings.pop("share", None)
+    named, directories, is_fenced = settings.pop("share", ([], (), False))
+    share = share_settings.describe(named)
     remote = parse_remote_address(name)
     node = None
     record = rundir.running(parent_node) if parent_node else None
@@ -98,6 +101,8 @@ def connect(
     from zmesh._options.limits import own_namespace
     from zmesh._runtime.connect.node_link import NodeLink
 
+    if directories and (record.get("relay") or not record["private"]):  # other hosts may work for this program
+        share = share_settings.describe(named, directories, is_fenced=is_fenced)
     namespace = namespace or own_namespace()
     link = NodeLink(record, "driver", is_private=node is not None, namespace=namespace, preload=preload, share=share)
     try:
@@ -116,10 +121,6 @@ def connect(
 
             session.information["address"] = ",".join(machine.format_address(*one) for one in _remote_addresses(name))
         session.greet()
-        if share is not None:
-            from zmesh._runtime.connect.sharing_hosts import await_hosts
-
-            await_hosts(session)
     except BaseException:
         session.shutdown()
         raise

@@ -12,8 +12,8 @@ from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
 from zmesh._runtime.connect.node_link import NodeLink
-from zmesh._runtime.connect.shutdown import end_work, end_work_and_fetch
-from zmesh._runtime.files.driver import DriverFiles
+from zmesh._runtime.connect.shutdown import end_work
+from zmesh._runtime.connect.worker_reports import WorkerReports
 from zmesh._runtime.host import descriptors, interrupts, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.program import working_directory, wrapped_functions
@@ -88,16 +88,15 @@ class DriverSession(Session):
         self._pidfd = link.pidfd
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
-        calls = core.references.seqs.__repr__  # the only way to read a counter without advancing it
-        self._files = DriverFiles(lambda: self.environments.sent, lambda: self.reactor.lock, calls)
+        self._reports = WorkerReports(self)
         handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Recycle: self.recycle,
             fx.UnmapSegments: self.unmap,
             fx.Show: lambda effect: self.output.show(effect),
             fx.Warn: lambda effect: warn(effect.name, effect.text, key=effect.key),
-            fx.CompareVersions: self._files.differences.add,
+            fx.CompareVersions: self._reports.add,
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
-            fx.CopyReported: self._files.reported,
+            fx.AnswerWorker: self._reports.add,
             fx.DialNode: self._dial_node,
         }
         if kind == "driver":
@@ -124,12 +123,6 @@ class DriverSession(Session):
             log_to_driver=log_to_driver,
         )
         self.environments.share = link.share
-        self.tasks.check_files = self._check_files
-
-    def _check_files(self, digest: str) -> None:
-        if self.environments.sent and (names := self.environments.sent.edits.before_call(digest)):
-            self.check_open()  # a forked child may have inherited the lock in its locked state
-            self._files.edited(names)
 
     def _dial_node(self, effect: fx.DialNode) -> None:
         """Open the driver's first direct connection to a remote node.
@@ -176,17 +169,13 @@ class DriverSession(Session):
         return super().status(timeout, node or self._observed_node, brief=brief, packages=packages)
 
     def shutdown(self) -> None:
-        """Stop the job's actors and workers, fetch their output and files, disconnect, and stop a private node."""
+        """Stop the job's actors and workers, print their output, disconnect, and stop a private node."""
         try:
-            if self.environments.sent or self._files.hosts:
-                end_work_and_fetch(self, self._files)
-            else:
-                end_work(self)
-            self._files.differences.finish()
+            end_work(self, self._reports.hosts)
+            self._reports.finish()
             if self._kind == "driver" and self._node is not None and self.information.get("relay"):
                 _warn_of_unreported_counts()
         finally:
-            self._files.close()
             self._disconnect()
         if self.core.lost_writes:
             raise MeshError(

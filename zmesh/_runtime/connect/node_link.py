@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from zmesh._runtime.host import machine, packages, processes, rundir
+from zmesh._runtime.host import processes, rundir
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.program import state
 from zmesh._runtime.program.files import job_config
@@ -58,8 +58,6 @@ class NodeLink:
             config["share"] = list(share)
         if kind == "driver" and (record.get("relay") or not is_private):
             config |= state.shell_state(record["pid"])
-            if record.get("relay") or not machine.is_loopback(record.get("host", "127.0.0.1")):
-                config["own_modules"] = packages.own_modules()
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config)
         self.pidfd = processes.open_pidfd(record["pid"])
         if self.pidfd is None:

@@ -3,7 +3,6 @@
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from math import inf
 from time import monotonic
 from typing import TypeVar
 
@@ -14,8 +13,6 @@ from zmesh._core.exit_limits import END_S, WRITES_END_S
 from zmesh._core.host_names import node_text
 from zmesh._core.records import Creation, Entry, Task
 from zmesh._core.shapes import host_of
-from zmesh._runtime.connect.pinned_tasks import PinnedTasks
-from zmesh._runtime.files.driver import DriverFiles
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
@@ -31,7 +28,7 @@ WRITES_CHECK_S = 1.0  # how often to ask which shared files the remaining hosts 
 T = TypeVar("T", bound=Entry)
 
 
-def end_work(session: Session, other_nodes: Collection[NodeID] = ()) -> None:
+def end_work(session: Session, other_nodes: Collection[NodeID]) -> None:
     """Stop the actors, tasks and workers of a job, and print their output.
 
     Wait up to ACTORS_END_S for actor calls to finish, up to ACTORS_END_S for actors to exit, and up to END_S for
@@ -49,19 +46,6 @@ def end_work(session: Session, other_nodes: Collection[NodeID] = ()) -> None:
                 _end_workers(session, other_nodes)
     finally:
         session.output.flush_at_exit()
-
-
-def end_work_and_fetch(session: Session, files: DriverFiles) -> None:
-    """Call `end_work`, and then fetch the files that tasks wrote on other hosts."""
-    files.begin_exit()
-    is_ended = False
-    try:
-        if files.hosts and session.core.online_s == inf and not ended_by_ctrl_c():  # it may have files to fetch
-            session.wait_for(Waiter(1, condition=lambda: session.core.online_s < inf or session.lost), None)
-        end_work(session, files.hosts)
-        is_ended = True
-    finally:
-        files.fetch((lambda: PinnedTasks(session)) if is_ended else None)
 
 
 def _end_actors(session: Session) -> None:
@@ -124,9 +108,6 @@ def _warn_dropped(dropped: list[Task], what: str) -> None:
 
 def _end_workers(session: Session, other_nodes: Collection[NodeID]) -> None:
     core = session.core
-    is_sharing = session.environments.share is not None
-    if is_sharing:  # any worker may still write to the shared directories as it exits
-        other_nodes = {*map(host_of, core.victim.totals)} - {b""}
     tickets: dict[PeerID, Entry] = {}
 
     def send_requests() -> list[Entry]:
@@ -137,7 +118,7 @@ def _end_workers(session: Session, other_nodes: Collection[NodeID]) -> None:
         return list(tickets.values())
 
     deadline = monotonic() + END_S + REPLY_TIMEOUT_S
-    if not is_sharing:
+    if not other_nodes:
         _wait_until(session, deadline, send_requests)
     elif _wait_until(session, monotonic() + WRITES_CHECK_S, send_requests):
         _await_writers(session, tickets, deadline)

@@ -2,9 +2,9 @@
 
 $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, owned by the user
     files-<digest>/     an unpacked package
-    part-<digest>/      a later layer or revision of a program's directory; see revisions.py
     venv-<digest>/      a virtual environment
     work-<digest>-<job>/  one job's copy of a `working_dir`; the job's tasks run here and may create files
+    snapshots/          a cache of its own, with the same locks; see snapshots.py
     projects/           a cache of its own, with the same locks
         work-<digest>-<job>-project/  one job's copy of the program's directory, with a record in <same name>.sent
     <any>.making        locked while the cache entry is built or validated; lists the files that must exist
@@ -31,8 +31,6 @@ from zmesh.exceptions import MeshError, RuntimeEnvError
 # Above this cache size, unused entries are evicted, least recently used first. Ray has the same limit.
 CACHE_BYTES_MAX = 10 << 30
 WORKING_COPIES_MAX = 32  # if there are more copies of working directories, the oldest unused copies are deleted
-PART = "part-"
-PARTS_MAX, PARTS_BYTES_MAX = 64, 64 << 20  # older ones are deleted, unless they are in use
 
 _LOCK = ".lock"
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP)
@@ -89,11 +87,6 @@ class Cache:
                 "or set ZMESH_CACHE_DIR to another directory before the node starts"
             ) from error
         return path
-
-    def release_parts(self) -> None:
-        """Stop using the entries whose names begin with PART."""
-        for name in [name for name in self._used if name.startswith(PART)]:
-            os.close(self._used.pop(name))
 
     def _get_without_locks(self, name: str, build: Callable[[str], None]) -> str:
         """Build a cache entry under a unique name, and publish it as a symlink. The first process to do so wins.
@@ -199,10 +192,6 @@ class Cache:
             entries = [entry for entry in entries if not (entry.nbytes and holds_data(f"{self._root}/{entry.name}"))]
         total_bytes = sum(entry.nbytes for entry in entries)
         old_copies = [entry.name for entry in entries if entry.name.startswith(WORK)][:-WORKING_COPIES_MAX]
-        parts, parts_bytes = [entry for entry in reversed(entries) if entry.name.startswith(PART)], 0
-        for count, entry in enumerate(parts):
-            parts_bytes += entry.nbytes
-            old_copies += [entry.name] * (count >= PARTS_MAX or parts_bytes > PARTS_BYTES_MAX)
         for entry in entries:
             should_evict = not entry.nbytes or total_bytes > self._bytes_max or entry.name in old_copies
             if should_evict and self.remove(entry.name):
@@ -236,6 +225,14 @@ def _delete(path: str) -> None:
     import shutil  # imported lazily to keep startup fast
 
     shutil.rmtree(path, ignore_errors=True)
+    if os.path.isdir(path) and not os.path.islink(path):  # its directories are read-only
+        with contextlib.suppress(OSError):
+            os.chmod(path, 0o700)
+            for folder, names, _ in os.walk(path):
+                for inner in (os.path.join(folder, name) for name in names):
+                    if not os.path.islink(inner):
+                        os.chmod(inner, 0o700)
+        shutil.rmtree(path, ignore_errors=True)
     with contextlib.suppress(OSError):
         os.unlink(path + RECORD)
 

@@ -1,88 +1,81 @@
-"""A driver's side: takes the reports of workers, and brings the files of tasks back when the program ends."""
+"""Packs what other hosts get of a driver's files: its modules, and on request a snapshot."""
 
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections import deque
+from collections.abc import Callable, Sequence
+from time import time_ns
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from zmesh._core import effects as fx
-from zmesh._runtime.files.watching import host_differences
-from zmesh._runtime.files.watching.written_files import Host, WrittenFiles
-from zmesh._wire.ids import NodeID
-from zmesh._wire.messages import CopyEvent
+from zmesh._options import archives
+from zmesh._options.archives import File
+from zmesh._options.environments import Package
+from zmesh._runtime.files import modules
+from zmesh._runtime.program import ray_mode
+from zmesh._runtime.share.settings import Share
 
 if TYPE_CHECKING:
-    from zmesh._runtime.files.sending.sent import SentDirectories
-    from zmesh._runtime.files.tasks import Tasks
+    from zmesh._runtime.files.snapshots import Snapshotter, State
+
+SETTLED_NS = 50_000_000  # a second change sooner than this may leave the ctime as it is
+SNAPSHOTS_KEPT = 4  # hosts fetch a snapshot as soon as it is made
 
 
 class DriverFiles:
-    """What has become of the files that one driver has sent.
+    """The archives of one driver. The caller serializes the calls of `code` and `snapshot`.
 
     Args:
-        sent: Returns what it has sent, or None.
-        lock: Returns the lock under which reports arrive.
-        calls: Returns a value that changes with each submission.
+        pack: Returns the package of some files, given a key under which it may be cached.
+        store: Puts an archive into the object store, and returns its ref.
     """
 
     def __init__(
-        self,
-        sent: Callable[[], "SentDirectories | None"],
-        lock: Callable[[], AbstractContextManager[Any]],
-        calls: Callable[[], str],
+        self, share: Share | None, pack: Callable[[Any, list[File]], Package], store: Callable[[bytes], Any]
     ) -> None:
-        self._sent, self._lock, self._calls = sent, lock, calls
-        self._written = WrittenFiles()
-        self._last_calls = ""
-        self.differences = host_differences.HostDifferences()
+        self._share, self._pack, self._store = share, pack, store
+        self._inputs: list[str] = []
+        self._code: tuple[Any, list[Any]] = None, []  # the state of its inputs, and the last result of `code`
+        self._snapshots: deque[tuple[Any, Package, Any]] = deque(maxlen=SNAPSHOTS_KEPT)  # (selection, package, ref)
 
-    @property
-    def hosts(self) -> Mapping[NodeID, Host]:
-        """The nodes whose workers have reported."""
-        return self._written.hosts
+    def code(self, user_modules: Sequence[ModuleType]) -> list[Any]:
+        """Return [digest, ObjectID, index] of the program's modules as they are now."""
+        paths, imported = modules.own_import_path(), modules.imported_files(user_modules)
+        state, code = self._code
+        if state != (paths, imported, [*map(_changed_ns, self._inputs)]):
+            began_ns, selection = time_ns(), modules.Selection(self._share, paths, imported)
+            code = [*self._pack("code", selection.files), selection.index.encode()]
+            self._inputs = selection.inputs
+            changed_ns = [*map(_changed_ns, self._inputs)]
+            is_settled = max(changed_ns, default=0) < began_ns - SETTLED_NS
+            self._code = (paths, imported, changed_ns) if is_settled else None, code
+        return code
 
-    def reported(self, effect: fx.CopyReported) -> None:
-        """Handle a worker's report. The caller holds the lock."""
-        if effect.event == CopyEvent.MARKER_WANTED:
-            from zmesh._base.files import same_server
+    def snapshot(self, cwd: str, roots: Sequence[str] | None) -> Package:
+        """Return a snapshot of some shared directories, or of all, for tasks that run in `cwd`."""
+        from zmesh._runtime.files import snapshots
 
-            same_server.show_marker(os.fsdecode(effect.path))
-            return
-        self._written.reported(effect)
-        if effect.event in host_differences.EVENTS:
-            self.differences.add(effect)
-        if sent := self._sent():
-            sent.accesses.forget()
-            if effect.event == CopyEvent.OPENED and effect.detail:
-                sent.accesses.seen.epoch, sent.accesses.on_miss = self._calls, self._written.check_miss
-                sent.accesses.watch(os.fsdecode(effect.detail))
+        all_roots = [*self._share.roots] if self._share else []
+        selection = self._snapshotter().select(cwd, [root for root in all_roots if roots is None or root in roots])
+        for known, package, _ in self._snapshots:
+            if known == selection:
+                return package
+        ref = self._store(data := snapshots.pack(*selection))
+        package = Package(archives.digest_of(data), ref.binary())
+        self._snapshots.append((selection, package, ref))
+        return package
 
-    def edited(self, names: Sequence[str]) -> None:
-        """Record that a function is called although these files have changed since they were sent."""
-        with self._lock():
-            self._written.edited(names)
+    def compare(self, states: "list[tuple[str, State]]") -> list[str]:
+        """Return those paths that have changed since they had these states in a snapshot."""
+        return self._snapshotter().differing(states)
 
-    def begin_exit(self) -> None:
-        """Record that the program has made its last call."""
-        sent = self._sent()
-        edited, self._last_calls = (sent.edits.at_exit(), sent.accesses.calls()) if sent else ([], "")
-        with self._lock():
-            self._written.is_ending = True
-            self._written.edited(edited)
+    def _snapshotter(self) -> "Snapshotter":
+        from zmesh._runtime.files.snapshots import Snapshotter
 
-    def fetch(self, tasks: Callable[[], "Tasks"] | None) -> None:
-        """Bring the files back, or without `tasks` say where they stay."""
-        with self._lock():
-            hosts = self._written.take_hosts()
-        if any(host.is_unsettled for host in hosts.values()):
-            from zmesh._runtime.files.returning import fetching  # most programs do not need it
+        return Snapshotter(self._share or Share({}, {}, ()), as_ray=ray_mode.has_semantics())
 
-            if tasks is None:
-                fetching.abandon(hosts)
-            else:
-                fetching.fetch(tasks(), hosts, self._last_calls, has_total_limit="ZMESH_JOB" not in os.environ)
 
-    def close(self) -> None:
-        """Stop watching the program."""
-        if sent := self._sent():
-            sent.accesses.reset()
+def _changed_ns(path: str) -> int:
+    try:
+        return os.stat(path).st_ctime_ns
+    except OSError:
+        return 0

@@ -8,10 +8,3 @@ def has_job_files(copy: bytes) -> bool:
     from zmesh._runtime.files.jobs import copies
 
     return copies.awaits_fetch(os.fsdecode(copy))
-
-
-def has_task_files(copy: bytes) -> bool:
-    """Return whether a copy has files that exist nowhere else."""
-    from zmesh._runtime.files import copies
-
-    return copies.holds_data(os.fsdecode(copy))

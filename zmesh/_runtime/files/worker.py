@@ -1,256 +1,140 @@
-"""A worker's side: enters the host's copy of the program's directory, and watches what tasks do there."""
+"""A worker's side: unpacks packages, and gives tasks the program's modules, and a snapshot if they need one."""
 
-import glob
-import importlib
 import os
-import socket
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
-from zmesh._base.files import aws
-from zmesh._base.log import warn
-from zmesh._base.plural import some
+from zmesh._base import stamps
 from zmesh._options import archives
-from zmesh._runtime.files import copies, missing
-from zmesh._runtime.files import layout as layouts
-from zmesh._runtime.files.cache import PART, Cache, cache_root, copy_tree, unzip
-from zmesh._runtime.files.copies import WORK
-from zmesh._runtime.files.sending import outdated_files, selection
-from zmesh._runtime.files.watching.copy_watcher import CopyWatcher
-from zmesh._runtime.host.processes import current_directory
-from zmesh._runtime.program.files import ProgramFiles, is_below
+from zmesh._runtime.files import snapshots
+from zmesh._runtime.files.cache import Cache, cache_root, copy_tree, unzip
+from zmesh._runtime.files.changes import WORK
+from zmesh._runtime.program.files import ProgramFiles
+from zmesh._runtime.share.settings import Share, is_below
 from zmesh._runtime.share.worker import shared
-from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import RuntimeEnvError
 
-if TYPE_CHECKING:
-    from zmesh._runtime.files.watching.task_accesses import TaskAccesses
-
-# These are also sent for detached actors.
-_FOR_ANY_DRIVER = (
-    CopyEvent.CONTENTS,
-    CopyEvent.WRITTEN_ELSEWHERE,
-    CopyEvent.SUFFIXES_READ,
-    CopyEvent.LISTED,
+SNAPSHOTS = "snapshots"  # the subdirectory of the cache
+SNAPSHOTS_BYTES_MAX = 256 << 20
+_OF_DETACHED = (
+    "Serve and detached actors outlive the program, so they get a read-only snapshot of its files. Give them a "
+    "working_dir, which is writable, or use a directory or storage of the host"
 )
-
-
-def preload() -> None:
-    """In a fork server, import what each worker of another host's program needs."""
-    from zmesh._runtime.files.watching import task_accesses  # noqa: F401
-
-
-def announce(directory: str) -> None:
-    """Keep this worker from warning of files that are written below a directory."""
-    from zmesh._runtime.files.watching import task_accesses
-
-    task_accesses.announced.add(directory)
+_OF_HOST = (
+    "This host has only a read-only snapshot of the program's files, because {problem}. Give it /dev/fuse, pass and "
+    'return the data, or use runtime_env={{"working_dir": "."}} as scratch space'
+)
+_OF_DIRECTORY = "The program's working directory, {cwd}, is not shared. Start the program in a directory of its own"
 
 
 class WorkerFiles:
-    """The packages and copies that one worker uses. Main thread only.
+    """The archives that one worker uses. Main thread only, except for `problem`.
 
     Args:
         fetch: Returns the bytes of the package with an ObjectID. It may block.
-        report: Sends a message to the driver. Called from any thread.
-
-    Attributes:
-        accesses: Set only on another host than the program's.
+        ask_driver: Returns the answer to a FilesRequest. It blocks.
     """
 
     def __init__(
-        self, program: ProgramFiles, fetch: Callable[[bytes], bytes], report: Callable[[CopyReport], None]
+        self, program: ProgramFiles, fetch: Callable[[bytes], bytes], ask_driver: Callable[[str, Any], Any]
     ) -> None:
-        self._program, self._fetch, self._send_report = program, fetch, report
+        self._program, self._fetch, self._ask_driver = program, fetch, ask_driver
         self.cache = Cache(cache_root())
-        self._projects = Cache(os.path.join(cache_root(), copies.PROJECTS))
-        self._watcher = CopyWatcher(self._report)
-        self.accesses: TaskAccesses | None = None
+        self._snapshots_root = os.path.join(cache_root(), SNAPSHOTS)
+        self._snapshots = Cache(self._snapshots_root, SNAPSHOTS_BYTES_MAX)
+        self._layouts: dict[str, snapshots.Layout] = {}  # of the snapshots in use, by their directories
+        self._limit = ""  # why there is a snapshot, and the remedies
         self._job_id = b""
-        self._entered_program: tuple[Any, ...] = ()  # identifies the last package of the driver's directory
-        self._serves_driver = False  # whether the job has a driver that fetches the files of its tasks
-        self.is_detached = False  # whether the job is that of detached actors, which have outlived their driver
+        self._share: Share | None = None  # for a detached actor, that of the program which has created it
+        self.is_detached = False  # whether the job is that of detached actors, which outlive their driver
 
-    def join(self, config: dict[str, Any], job_id: bytes) -> None:
-        """Begin to work for a job, whose settings `program` has taken over."""
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether `problem` has anything to check."""
+        return bool(self._layouts)
+
+    def join(self, config: Mapping[str, Any], job_id: bytes) -> None:
+        """Begin to work for a job."""
         self._job_id = job_id
-        self._serves_driver = config.get("driver") == job_id
-        self.is_detached = "driver" in config and not self._serves_driver
-        missing.place = missing.Place() if self._program.elsewhere else None
-        if self._program.elsewhere and config.get("driver") and self.accesses is None:
-            self._watch_accesses(config)
+        self._share = Share(*config["share"]) if config.get("share") else None
+        self.is_detached = config.get("driver", job_id) != job_id
 
-    def enter_working_dir(self, path: str, drivers_cwd: str | bytes) -> None:
-        """Record that tasks run in the `working_dir` of a runtime environment."""
-        if self._program.elsewhere:
-            missing.place = missing.Place(os.fsdecode(drivers_cwd), path)
-        if (self._serves_driver or self.is_detached) and os.path.basename(path).startswith(WORK):
-            self._watcher.watch(path)
-
-    def finish(self) -> bool:
-        """Make the last checks, after all files have been closed. Return whether a report was sent."""
-        if self.accesses is not None:
-            self.accesses.check()
-        return self._watcher.finish()
-
-    def _watch_accesses(self, config: dict[str, Any]) -> None:
-        from zmesh._runtime.files.watching import (
-            callers,
-            task_accesses,  # not needed on one host
-        )
-
-        aws.request_marker = self._request_marker
-        callers.own_modules.update(config.get("own_modules", ()))
-        accesses = self.accesses = task_accesses.TaskAccesses(self._watcher)
-        if shared.share is None or shared.view.moved:
-            accesses.install()
-
-    def _request_marker(self, location: str) -> None:
-        self._send_report(CopyReport(CopyEvent.MARKER_WANTED, os.uname().nodename, os.fsencode(location), b""))
-
-    def _report(self, report: CopyReport) -> None:
-        if self._serves_driver:
-            self._send_report(report)
-        elif self.is_detached and report.event == CopyEvent.WRITTEN:
-            from zmesh._runtime.files.watching.host_differences import warn_written_by_detached
-
-            warn_written_by_detached(report.host, os.fsdecode(os.path.join(report.path, report.detail)))
-            self._send_report(CopyReport(CopyEvent.WRITTEN_BY_DETACHED, report.host, report.path, report.detail))
-        elif self.is_detached and report.event in _FOR_ANY_DRIVER:
-            self._send_report(report)
-
-    def enter_program(
-        self, package: Sequence[Any], fingerprint: Sequence[Any] | None, encoded_layout: bytes, cwd: str
-    ) -> None:
-        """Fetch the driver's directory if it is missing on this host or its files differ. Blocks until done.
-
-        Args:
-            package: (digest, ObjectID, original path) of the zipped directory. If files are edited, the driver sends a
-                new archive.
-            fingerprint: The fields of a Fingerprint, which is used to detect outdated files. None if the package is
-                empty.
-            encoded_layout: See layout.py.
-            cwd: The driver's working directory.
-        """
-        digest, oid, root = package
-        if self._entered_program == (digest, root, encoded_layout, cwd):
+    def enter(self, options: Mapping[str, Any]) -> None:
+        """Prepare what a function with these options needs on another host than its program's. Blocks."""
+        if not self._program.elsewhere or "code" not in options:
             return
-        if self.accesses is not None:
-            self.accesses.install()  # the program's directory is not among the shared ones
-        layout = layouts.decode(encoded_layout) if self._program.elsewhere else layouts.Layout()
-        if shared.contains(shared.locate(root)):
-            pass
-        elif self._program.lacks(root):
-            try:
-                self._use_copy(digest, self._revision(digest, oid, encoded_layout), root, encoded_layout, link=False)
-            except RuntimeEnvError as error:  # the task may not need these files
-                warn(
-                    "files.no_copy",
-                    f"continuing without the files next to the script: {error}",
-                    key=socket.gethostname(),
-                )
-        elif self._program.elsewhere and (self._program.uses_copy or not layout.is_unchanged(root)):
-            summary = None if fingerprint is None else outdated_files.Fingerprint(*fingerprint)
-            self._replace_outdated(package, summary, encoded_layout)
-        if missing.place is not None and not missing.place.copy:
-            missing.place = missing.Place(root)
-        if self._program.needs_substitute(cwd):
-            self._use_substitute(cwd)
-        if self._serves_driver and self._program.elsewhere:
-            self._watch_own_directories(root, cwd, layout)
-        self._entered_program = digest, root, encoded_layout, cwd
+        if self._share is not None:
+            self._enter_snapshot(self._share, options)
+        digest, oid, index = options["code"]
+        self._program.use_code(self.unpacked(digest, oid), index)
 
-    def _use_substitute(self, cwd: str) -> None:
-        """Run tasks in an empty copy of the driver's working directory, so that what they write there comes back."""
-        key = archives.digest_of(os.fsencode(f"cwd {cwd}"))
-        name = f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}"
-        links = shared.links_in(cwd)
-        try:
-            copy = self._projects.get(name, lambda path: copies.create_empty(path, cwd, links))
-        except RuntimeEnvError as error:  # the task may not use files
-            warn(
-                "files.no_copy",
-                f"continuing in {current_directory()} instead of {cwd}: {error}",
-                key=socket.gethostname(),
-            )
-            return
-        self._program.substitutes[cwd] = copy
-        self._watcher.shared_links |= {f"{copy}/{name}" for name in links}
-        self._program.restore_directory()
-        if self._serves_driver or self.is_detached:
-            self._watcher.watch(copy, cwd)
-
-    def _watch_own_directories(self, root: str, wanted: str, layout: layouts.Layout) -> None:
-        """Watch the directories of this host in which tasks may write files that the program does not see."""
-        if not (shared.contains(shared.locate(root)) or layout.is_shared(root)):
-            self._watcher.watch_own(root)
+    def _enter_snapshot(self, share: Share, options: Mapping[str, Any]) -> None:
+        cwd, has_working_dir = self._program.cwd, "working_dir" in options.get("env", ())
+        if self.is_detached:
+            roots, self._limit = [root for root in share.roots if not _has_directory(share, root)], _OF_DETACHED
+        elif shared.view.problem:
+            roots, self._limit = [*(shared.view.lacking or share.roots)], _OF_HOST.format(problem=shared.view.problem)
         else:
-            self._watcher.use_shared(root)
-        # Outside the program's directory, tasks run at the same path if this host has it.
-        is_outside = not (is_below(wanted, root) or wanted in self._program.substitutes)
-        if is_outside and (cwd := current_directory()) and not (shared.contains(cwd) or layout.is_shared(cwd)):
-            self._watcher.watch_own(cwd)
-
-    def _replace_outdated(
-        self, package: Sequence[Any], fingerprint: outdated_files.Fingerprint | None, encoded_layout: bytes
-    ) -> None:
-        digest, oid, root = package
-        doubtful = outdated_files.files_to_compare(root, fingerprint) if fingerprint else []
-        if not (doubtful or self._program.uses_copy):
+            roots, self._limit = [], _OF_DIRECTORY.format(cwd=cwd)
+        if self.is_detached:
+            shared.use_own(share._replace(roots={root: share.roots[root] for root in share.roots.keys() - roots}))
+        lacks_cwd = share.is_fenced and not (has_working_dir or share.contains(cwd)) and self._lacks(share, roots)
+        if not (roots or lacks_cwd) or (self.is_detached and "snapshot" not in options):
             return
-        try:
-            unpacked = self._revision(digest, oid, encoded_layout)
-        except RuntimeEnvError:
-            if self._program.uses_copy or fingerprint is None or os.stat(root).st_ino != fingerprint.inode:
-                raise
-            return  # this host shares the driver's directory, so tasks can run without a cached copy
-        differing = outdated_files.differing_files(root, unpacked, doubtful)
-        # Use a copy if this host's files differ from the driver's. Also do so if a copy is in use, which must be
-        # updated.
-        if differing or self._program.uses_copy:
-            self._use_copy(digest, unpacked, root, encoded_layout, link=True)
+        if self.is_detached:
+            digest, oid = options["snapshot"]
+        else:
+            digest, hexadecimal = self._ask_driver("snapshot", [cwd, roots])
+            oid = bytes.fromhex(hexadecimal)
+        with shared.unguarded():
+            top = self._snapshots.get(f"files-{digest}", lambda path: snapshots.unpack(self._get(digest, oid), path))
+            self._layouts[top] = snapshots.read_layout(top)
+        aliases = {alias: real for alias, real in share.aliases.items() if any(is_below(real, one) for one in roots)}
+        if roots:
+            shared.use_snapshot({path: top + aliases.get(path, path) for path in (*roots, *aliases)})
+        shared.substitutes = {cwd: top + cwd} if lacks_cwd else {}
+        if roots or not shared.view.moved:
+            share = share._replace(roots={root: share.roots[root] for root in roots}, aliases=aliases)
+        shared.guard(share, self._limit, self._snapshots_root)
 
-    def _use_copy(self, digest: str, unpacked: str, root: str, encoded_layout: bytes, *, link: bool) -> None:
-        """Run tasks in this job's copy of the driver's directory, after creating or updating it.
+    def _lacks(self, share: Share, lacking_roots: list[str]) -> bool:
+        """Return whether tasks would use this host's own directory in place of the unshared working directory."""
+        from zmesh._system import mounts
 
-        Args:
-            link: Whether this host has a directory of its own at `root`.
-        """
-        layout, host = layouts.decode(encoded_layout), socket.gethostname()
-        layout = layout._replace(links={name: shared.locate(target) for name, target in layout.links.items()})
-        # What the package lacks, but this host has, is linked into the copy as a whole.
-        own = [name for name in layout.incomplete if link and _has_own(root, name)]
-        directories = [name for name in layout.directories if not any(is_below(name, top) for top in own)]
+        cwd = self._program.cwd
+        if shared.refuses_in_mount(cwd):
+            return False
+        if share.roots and not (lacking_roots or shared.view.status_file):
+            return False  # the host has the program's files
+        with shared.unguarded():
+            return not (stamps.read(cwd)[1] == self._program.cwd_inode and mounts.is_on_network(cwd))
 
-        def update(path: str) -> None:
-            if moved := copies.update(path, unpacked, root, layout._replace(directories=directories), link=link):
-                warn(
-                    "files.conflict",
-                    f"tasks on {host} wrote {some(old for old, _ in moved)}, but the program has changed that or a "
-                    f"related file. They now see the program's version, and theirs is kept aside. Let either the "
-                    "program or its tasks write a file",
-                    key=moved[0][0],
-                )
+    def problem(self) -> str:
+        """Return why the files that tasks have used since the last call were not those of the program, or ""."""
+        states = []
+        with shared.unguarded():
+            for path, was_opened in shared.take_used().items():
+                real = os.path.realpath(path)
+                top = next((top for top in self._layouts if is_below(real, os.path.realpath(top))), None)
+                if top is None or not (original := real.removeprefix(os.path.realpath(top))):
+                    continue
+                if "__pycache__" in original.split(os.sep):
+                    continue
+                if reason := self._layouts[top].why_omitted(original):
+                    return f"{original} is not in the snapshot, because {reason}. {self._limit}"
+                states.append((original, snapshots.state_of(real, is_listed=was_opened)))
+        for path in self._ask_driver("compare", states) if states and not self.is_detached else ():
+            is_shared = self._share is not None and self._share.contains(path)
+            reason = "has changed since the snapshot was taken" if is_shared else "is outside the shared directories"
+            return f"{path} {reason}. {self._limit}"
+        return ""
 
-        # Only the revisions of one driver can be compared. Without them, each package gets a copy of its own.
-        key = archives.digest_of(os.fsencode(root if self._serves_driver else f"{root} {digest}"))
-        copy = self._projects.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", update)
-        if self._serves_driver:
-            try:
-                with copies.locked(copy):
-                    update(copy)
-            except OSError as error:  # the task fails, because it must not run with outdated files
-                error.add_note(f"The host {host} cannot update its copy of the program's files, {copy}")
-                raise
-            importlib.invalidate_caches()
-        if link and layout.omitted is not None:
-            extra = [name for name in copies.links(copy) if not selection.why_omitted(name, layout.omitted)[1]]
-            self._watcher.foreign = {os.path.join(copy, name) for name in extra}
-        self._watcher.shared_links |= {f"{copy}/{name}" for name, to in layout.links.items() if os.path.isabs(to)}
-        self._program.use_copy(root, copy)
-        missing.place = missing.Place(root, copy, layout.omitted, layout.incomplete)
-        if self._serves_driver or self.is_detached:
-            self._watcher.watch(copy, root, [name for name in layout.incomplete if name not in own])
+    def shared_working_dir(self, path: str) -> str:
+        """Return where tasks run if their `working_dir` is in a shared directory."""
+        if not is_below(here := shared.locate(path), self._snapshots_root):
+            return here
+        digest, oid = self._ask_driver("working_dir", path)
+        return self.working_copy(self.unpacked(digest, bytes.fromhex(oid)), {})
 
     def working_copy(self, package: str, links: dict[str, str]) -> str:
         """Return this job's own copy of an unpacked package, so that jobs do not see each other's files."""
@@ -262,42 +146,28 @@ class WorkerFiles:
                 os.makedirs(os.path.dirname(f"{path}/{link}"), exist_ok=True)
                 os.symlink(target, f"{path}/{link}")
 
-        copy = self.cache.get(name, build)
-        self._watcher.shared_links |= {f"{copy}/{link}" for link in links}
-        return copy
+        return self.cache.get(name, build)
 
     def launcher_copy(self, digest: str, oid: bytes) -> str:
         """Return the copy of a package that all jobs share."""
         package = self.unpacked(digest, oid)
         return self.cache.get(f"{WORK}{digest}-launcher", lambda path: copy_tree(package, path))
 
-    def _revision(self, digest: str, contents: Any, encoded_layout: bytes) -> str:
-        """Return the unpacked files of the program. They stay until the next call. `contents` is an ID, or layers."""
-
-        def assemble(path: str) -> None:
-            from zmesh._runtime.files.sending import revisions
-
-            (base, oid), *others = contents
-            layers = [self.unpacked(base, oid), *(self.unpacked(one, oid, PART) for one, oid in others)]
-            revisions.assemble(layers, layouts.decode(encoded_layout).modified_ns, path)
-
-        self.cache.release_parts()
-        if isinstance(contents, bytes):
-            return self.unpacked(digest, contents)
-        return self.cache.get(f"{PART}{digest}", assemble)
-
-    def unpacked(self, digest: str, oid: bytes, prefix: str = "files-") -> str:
+    def unpacked(self, digest: str, oid: bytes) -> str:
         """Return the directory of a package in the cache, after fetching it if need be."""
+        return self.cache.get(f"files-{digest}", lambda path: unzip(self._get(digest, oid), path))
 
-        def unpack(path: str) -> None:
-            data = self._fetch(oid)
-            if archives.digest_of(data) != digest:
-                raise RuntimeEnvError(f"the package {digest} did not arrive as it was sent: please report this")
-            unzip(data, path)
-
-        return self.cache.get(f"{prefix}{digest}", unpack)
+    def _get(self, digest: str, oid: bytes) -> bytes:
+        data = self._fetch(oid)
+        if archives.digest_of(data) != digest:
+            raise RuntimeEnvError(f"the package {digest} did not arrive as it was sent: please report this")
+        return data
 
 
-def _has_own(root: str, name: str) -> bool:
-    """Return whether this host's directory at `root` has an entry with this name, or one that matches it."""
-    return os.path.exists(os.path.join(root, name)) or any(glob.iglob(name, root_dir=root))
+def _has_directory(share: Share, root: str) -> bool:
+    """Return whether this host has the very directory. See `Mounter._is_same`, which can also ask the program."""
+    from zmesh._system import mounts
+
+    inode, changed_ns, is_renewed = share.roots[root]
+    with shared.unguarded():
+        return stamps.is_shared((root, inode, changed_ns)) and bool(is_renewed or mounts.is_on_network(root))

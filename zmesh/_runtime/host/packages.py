@@ -5,6 +5,7 @@ import functools
 import os
 import re
 import sys
+from collections.abc import Sequence
 from typing import NamedTuple
 
 _METADATA = r"([^-]+)-(\d[^-]*?)(-py[\d.]+(-.+)?)?\.(dist|egg)-info"
@@ -23,10 +24,10 @@ def normalize(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def installed() -> dict[str, Distribution]:
+def installed(paths: Sequence[str] | None = None) -> dict[str, Distribution]:
     """Return the distributions on the import path by canonical name. Of several with one name, the first counts."""
     found: dict[str, Distribution] = {}
-    for directory in list(sys.path):
+    for directory in list(sys.path) if paths is None else paths:
         with contextlib.suppress(OSError, TypeError, ValueError):
             if names := tuple(name for name in os.listdir(directory or ".") if name.endswith("-info")):
                 found = _parse_names(directory, names) | found
@@ -61,17 +62,6 @@ def modules_of(path: str) -> tuple[str, ...]:
     fallback = _read(os.path.join(path, "top_level.txt")).split() or [os.path.basename(path).partition("-")[0]]
     public = [name for name in names if name[0] != "_"] or [name for name in fallback if name[0] != "_"]
     return tuple(sorted(name.replace("/", ".") for name in public))
-
-
-def own_modules() -> list[str]:
-    """Return the top-level modules that pip or uv has installed from a directory or a repository, except zmesh's."""
-    paths = [
-        path
-        for name, (_, path) in installed().items()
-        if name != "zmesh" and re.search(r'"(dir|vcs)_info"', _read(os.path.join(path, "direct_url.json")))
-        if "conda" not in _read(os.path.join(path, "INSTALLER"))
-    ]
-    return sorted({module.partition(".")[0] for path in paths for module in modules_of(path)})
 
 
 def added_paths(path: str) -> list[str]:

@@ -185,7 +185,7 @@ class LocalSession(Session):
         """End the mesh, without waiting for tasks that cannot continue."""
         self.mesh.stop_waiting()
         try:
-            end_work(self)
+            end_work(self, ())
             self.mesh.run()
         finally:
             self.close()

@@ -24,7 +24,7 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
 from zmesh._runtime.autoscaling.pool_commands import run_for_pool
 from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
-from zmesh._runtime.files.node import has_job_files, has_task_files
+from zmesh._runtime.files.node import has_job_files
 from zmesh._runtime.host import addresses, capacity, conda, descriptors, machine, packages, trace
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock, open_pidfd
@@ -170,7 +170,6 @@ class Node:
             release=self._segments.release,
             segment_state=self._segments.accounting.state,
             has_segments=lambda peer: bool(self._segments.segments_of(peer)),
-            has_task_files=has_task_files,
             has_job_files=has_job_files,
             address=lambda: self._mesh.address if self._mesh is not None and not self._mesh.guest else None,
             announce=self._announce,
@@ -187,7 +186,6 @@ class Node:
             keep_metrics=lambda rows: self._workers.recordings.keep_metrics(rows),
             share_ability=settings.get("share_ability", ()),
             share_frame=lambda *args: self._workers.agents.deliver(*args),
-            check_share=lambda job, config, then: self._workers.agents.mount(job, config, lambda v: then(v.problem)),
             drain_writes=lambda *args: self._workers.agents.drain(*args),
             name_writes=lambda *args: self._workers.agents.name_writes(*args),
             waits_for_share=lambda job, pid: self._workers.agents.is_waiting(job, pid),

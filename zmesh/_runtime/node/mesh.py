@@ -327,8 +327,6 @@ class Mesh:
                 f"{platform.python_version()}: neither runs tasks of the other, as functions pickled by "
                 "one may fail to load in the other"
             )
-        if total:
-            self._core.shares.member_up(row.node, row.meta.get("mounts") == ability.FULL)
         self._core.member_up(row.node, total, monotonic(), minor)
         if row.relay:  # resend unacknowledged messages, as a remote client's node may have switched relays
             self._core.links.reconnected(row.node, monotonic())
@@ -339,7 +337,6 @@ class Mesh:
             address = machine.format_address(*member.row.address)
             log_line(f"zmesh node: {host_names.node_text(effect.node)} at {address} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
-        self._core.shares.member_down(effect.node)
         if member is not None and member.row.relay:
             host_names.forget(effect.node)
         self._detoured.discard(effect.node)

@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 import msgpack
 
 from zmesh._runtime.host import packages
+from zmesh._runtime.program.code import is_sent
+from zmesh._runtime.share.worker import shared
 from zmesh.exceptions import RuntimeEnvError
 
 HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cause no further warnings
@@ -22,7 +24,6 @@ HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cau
 _OF_ZMESH = ("click", "cloudpickle", "cryptography", "lz4", "msgpack", "pyzmq", "zmesh")
 _ACCELERATOR = r"\+(cpu|cu\d+|cuda[\d.]+|rocm[\d.]+|xpu)\b.*"  # a laptop and a GPU host need different builds
 _PINNED = r"\s*([\w.-]+)\s*(\[.*?\])?\s*(==|~=|<|@)"
-_NAMED = r"(?:\bimport|\bfrom| -m) +(\w+(?:(?: as \w+)?, *\w+)*)"
 
 Difference = tuple[str, str]  # a distribution that a task has imported, and its version on the host
 
@@ -55,14 +56,15 @@ class ImportWatch:
         self, of_program: bytes, cache: str, requirements: Sequence[str], report: Callable[[list[Difference]], None]
     ) -> None:
         theirs = msgpack.unpackb(zlib.decompress(of_program))
-        unequal = {name: own for name, own in packages.installed().items() if own.version != theirs.get(name)}
-        inside = os.path.join(os.path.realpath(cache), "")  # a copy of the project may link to the host's own `.venv`
-        sent = [path for path in sys.path if unequal and os.path.realpath(path).startswith(inside)]
+        own_paths = [path for path in sys.path if not shared.contains(path)]  # the others would cost a round trip
+        installed = packages.installed(own_paths)
+        unequal = {name: own for name, own in installed.items() if own.version != theirs.get(name)}
+        inside = os.path.join(os.path.realpath(cache), "")
+        sent = [path for path in own_paths if unequal and os.path.realpath(path).startswith(inside)]
         pinned = {packages.normalize(found[1]) for line in requirements if (found := re.match(_PINNED, line))}
         self._inputs = of_program, set(sys.path)
         self._report = report
         self._module_count = 0
-        self._of_commands: set[str] = set()  # the modules that subprocesses import, and the names of their programs
         self._unreported = {
             name: own
             for name, own in unequal.items()
@@ -75,25 +77,20 @@ class ImportWatch:
         """Return whether this watch has compared that summary with the current import path."""
         return self._inputs == (of_program, set(sys.path))
 
-    def add_command(self, text: str) -> None:
-        """Count the modules that a subprocess's command line or script names as imported."""
-        if self._unreported:
-            self._of_commands |= {name for names in re.findall(_NAMED, text) for name in re.findall(r"\w+", names)}
-            self._of_commands |= {os.path.basename(word) for word in text.partition("\n")[0].split()[:3]}
-            self._module_count = 0
-
-    def _is_used(self, distribution: packages.Distribution) -> bool:
-        modules = packages.modules_of(distribution.path)
-        return packages.is_imported(distribution) or not self._of_commands.isdisjoint(modules)
-
     def check(self) -> None:
         """Report the distributions that were imported since the last call. Thread-safe."""
         if self._unreported and self._module_count != len(sys.modules):
             self._module_count = len(sys.modules)
-            imported = {name: own for name, own in self._unreported.items() if self._is_used(own)}
+            imported = {name: own for name, own in self._unreported.items() if _is_used(own)}
             if imported:
                 self._unreported = {name: own for name, own in self._unreported.items() if name not in imported}
                 self._report([(name, own.version) for name, own in imported.items()])
+
+
+def _is_used(distribution: packages.Distribution) -> bool:
+    """Return whether a distribution has been imported, rather than modules of the program with the same names."""
+    modules = (sys.modules.get(name) for name in packages.modules_of(distribution.path))
+    return any(module is not None and not is_sent(module) for module in modules)
 
 
 def _provides(directory: str, distribution: packages.Distribution) -> bool:

@@ -22,7 +22,6 @@ from zmesh._runtime.host import gpus
 from zmesh._runtime.host.processes import fork
 from zmesh._runtime.program import generators, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
-from zmesh._runtime.share import settings as share_settings
 
 # A package with this many imported submodules counts as heavy; numpy has 80. Importing a smaller package takes
 # milliseconds, which does not justify a preloading process.
@@ -127,7 +126,7 @@ def preload_modules(order: dict[str, Any]) -> bool:
     if variables.keys() & {*gpus.VARIABLES, "TMPDIR", "TZ"}:  # a worker does more for these than to set them
         return False
     if order["config"]:
-        ProgramFiles().take_over(_without_shared_paths(order["config"]))
+        ProgramFiles().take_over(order["config"])
     if "ZMESH_KEEP_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
     if not (ray_mode.has_semantics() and gpus.ray_leaves_visible({}, has_gpus=False)):
@@ -148,17 +147,6 @@ def preload_modules(order: dict[str, Any]) -> bool:
         return not with_ids
     gc.collect()  # garbage may hold descriptors; after large imports, this takes a twentieth of their time
     return is_clean()
-
-
-def _without_shared_paths(config: dict[str, Any]) -> dict[str, Any]:
-    """A fork server has not mounted the program's shared directories, and must not import what its host has there."""
-    share = share_settings.of_job(config, config.get("driver", b""))
-    if share is None or config.get("files") == _system.file_view_id():
-        return config
-    paths = [
-        path for path in map(os.fsdecode, config["sys_path"]) if is_installed(f"{path}/") or not share.contains(path)
-    ]
-    return config | {"cwd": os.sep, "sys_path": paths}
 
 
 def _has_threads() -> bool:

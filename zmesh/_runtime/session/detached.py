@@ -47,6 +47,7 @@ ARGUMENTS_BYTES_MAX = 32 * 1024
 # Size limit for the arguments and files in an actor's replicated creation request. Three hosts keep the request in
 # memory.
 ORDER_BYTES_MAX = 256 << 20
+_JOBS_NAMESPACE = "_zmesh"  # its actors use the files of their hosts, not those of the program that started them
 ALLOCATION_TIMEOUT_S = 5.0  # how long the owner actor waits for a new actor's resources to be allocated
 ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for pending arguments, in order to check their size
 HOSTS_QUERIED_MAX = 16  # the most hosts to query for free resources when placing a detached actor
@@ -334,7 +335,10 @@ class Detached:
         spec_fields = {
             name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")
         }
-        spec_fields["options"] = spec.options | session.environments.package_for_detached(spec.options.get("env") or {})
+        if namespace == _JOBS_NAMESPACE:
+            spec_fields["options"] = {name: value for name, value in spec.options.items() if name != "code"}
+        else:
+            spec_fields["options"] = spec.options | session.environments.options_for_detached(spec.options)
         request = ActorRequest(
             spec=spec_fields | {"shape": shape, "fallbacks": fallbacks},
             modules=spec.modules,

@@ -1,28 +1,30 @@
 """Runtime environments of a session: packs their directories and shares them with workers.
 
 A directory is packed again only if its files have changed. Identical content is stored once, as a single object. The
-driver keeps that object until exit, because workers that start later need it too. The program's own directory changes
-more often; see _runtime/files/sender.py.
+driver keeps that object until exit, because workers that start later need it too.
 """
 
-import contextlib
+import json
+import os
 import sys
 import threading
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
+from zmesh._core.effects import Send
 from zmesh._runtime.program import ray_mode
-from zmesh._runtime.program.files import program_context, program_root
+from zmesh._runtime.program.files import program_context
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
-from zmesh.exceptions import StoreFullError
+from zmesh._wire.messages import FilesRequest
+from zmesh.exceptions import RuntimeEnvError
 
 if TYPE_CHECKING:
     from zmesh._options.archives import File
     from zmesh._options.environments import Package
-    from zmesh._runtime.files.sender import Sender, SentDirectories
+    from zmesh._runtime.files.driver import DriverFiles
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.share.settings import Share
 
@@ -61,12 +63,7 @@ class Environments:
         self._packages: dict[Any, tuple[list[File], Package]] = {}
         # Each stored package and the ref that keeps its zip data alive, by digest.
         self._shared: dict[str, tuple[Package, ObjectRef[Any]]] = {}
-        self._sender: Sender | None = None
-
-    @property
-    def sent(self) -> "SentDirectories | None":
-        """In a driver, the files that it has sent to other hosts, if any."""
-        return None if self._sender is None else self._sender.sent
+        self._driver_files: DriverFiles | None = None
 
     @property
     def may_use_other_hosts(self) -> bool:
@@ -120,8 +117,11 @@ class Environments:
         from zmesh._options.ignore_files import literal_pattern
 
         directory = runtime_env.get("working_dir")
-        if not (self.share and isinstance(directory, str)) or "py_executable" in {**self.here, **runtime_env}:
-            return envs.describe(self._for_workers, self.packed(runtime_env))  # such a command installs into its copy
+        has_launcher = "py_executable" in {**self.here, **runtime_env}  # such a command installs into its copy
+        if not (self.share and isinstance(directory, str)) or has_launcher:
+            return envs.describe(self._for_workers, self.packed(runtime_env))
+        if (ray_mode.has_semantics() or not self.may_use_other_hosts) and not self._is_named(self.share, directory):
+            return envs.describe(self._for_workers, self.packed(runtime_env))
         excludes = runtime_env.get("excludes", ())
         if self.share.contains(directory):
             with _packing:
@@ -133,6 +133,12 @@ class Environments:
         self._shared_excludes[directory] = excludes
         original = {"job_directory": [package.digest, envs.SHARED_VIEW, directory]}
         return envs.describe(self._for_workers, self.packed({**runtime_env, "working_dir": package}) | original)
+
+    @staticmethod
+    def _is_named(share: "Share", directory: str) -> bool:
+        """Return whether the user has named a directory, one above it, or one in it."""
+        real = os.path.realpath(directory)
+        return share.is_named(real) or any(map(share.is_named, share.named_in(directory).values()))
 
     def packed(self, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
         """Return a runtime_env with its local paths replaced by zip packages, so that other hosts can use it."""
@@ -154,11 +160,11 @@ class Environments:
 
     def _uv_project(self, lock_path: str, *, has_working_dir: bool) -> dict[str, Any]:
         from zmesh._options import archives, uv_projects
-        from zmesh._runtime.files.sender import paths_to_send
+        from zmesh._runtime.files.local_packages import paths_to_send
 
         requirements, local_names = uv_projects.read(lock_path)
-        root = "" if has_working_dir else program_root()
-        paths = [*uv_projects.settings(lock_path), *paths_to_send(local_names, root)]
+        share = None if has_working_dir else self.share
+        paths = [*uv_projects.settings(lock_path), *paths_to_send(local_names, share)]
         with _packing:
             files = [file for path in paths for file in archives.files_of(path, module=True, as_ray=False)]
             return {"pip": requirements, "uv_project": self._packed(lock_path, files)}
@@ -201,59 +207,80 @@ class Environments:
         ]
 
     def program_package(self) -> dict[str, Any]:
-        """Return the task options for hosts that lack the driver's directory, or have an outdated copy.
+        """Return the task options that other hosts need, or {} if none runs the job's tasks.
 
-        The "program" option is the (digest, ObjectID, path) of the zipped directory, and "fingerprint" summarizes its
-        files. "layout" says what the package leaves out. All are omitted if no other hosts run the job's tasks. The
-        "modules" option lets a worker detect that its copy of a module differs from the driver's; see
-        outdated_modules.py. "versions" does the same for distributions; see package_versions.py.
+        "code" has the program's modules; see files/code.py. "versions" lets a worker detect that its distributions
+        differ from the driver's; see package_versions.py.
         """
-        is_needed = self._remote_workers or (self.began and self._session.core.others_lack_files)
-        if not (is_needed and self._sends_program):
+        if not (self.began and self.may_use_other_hosts and self._sends_program):
             return self._program
-        from zmesh._runtime.program import outdated_modules, package_versions
+        from zmesh._runtime.program import package_versions
 
         with _packing:
-            root = program_root()
-            versions = (self._session.job, package_versions.summary())
-            options = {"modules": outdated_modules.summary(change_detection.user_modules(), root), "versions": versions}
-            return options | self._files().options(root, self.share, are_needed=self._session.core.others_lack_files)
+            code = self._files().code(change_detection.user_modules())
+            return {"code": code, "versions": (self._session.job, package_versions.summary())}
 
-    def package_for_detached(self, description: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the options that give a detached actor a whole copy, in place of the program's shared directories."""
+    def options_for_detached(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options that give a detached actor what takes the place of the program's shared directories."""
         from zmesh._options import environments as envs
 
-        digest, _, directory = description.get("job_directory", ("", "", ""))
-        if directory in self._shared_excludes and digest == description["working_dir"][0]:
-            package = self._package(directory, self._shared_excludes[directory], module=False)
-            return {"env": envs.describe(description, {"working_dir": package, "job_directory": ["", "", ""]})}
-        if not (self.share and self.may_use_other_hosts):
-            return {}
-        with _packing:
-            return self._files().options_for_detached(program_root(), self._packed)
+        description = options.get("env") or {}
+        digest, view, directory = description.get("job_directory", ("", "", ""))
+        added: dict[str, Any] = {}
+        if view == envs.SHARED_VIEW and digest == description["working_dir"][0]:
+            package = self.fetch_package("working_dir", directory)
+            added["env"] = envs.describe(description, {"working_dir": package, "job_directory": ["", "", ""]})
+        if "code" in options and "snapshot" not in options and "working_dir" not in description:
+            context = options.get("place") or self.began or self.job_config
+            added["snapshot"] = self.fetch_package("snapshot", [os.fsdecode(context["cwd"]), None])
+        return added
 
-    def newer_package(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Return `program_package()` if the program's files have changed since it gave these options, or else {}."""
-        if self._sender is None or not self._sender.should_resend(options):
-            return {}
-        with contextlib.suppress(StoreFullError):  # the caller warns of the edited files instead
-            return self.program_package()
-        return {}
+    def fetch_package(self, kind: str, value: Any) -> "Package":
+        """Like `ask_driver`, for a request whose answer is a package."""
+        from zmesh._options.environments import Package
 
-    def _files(self) -> "Sender":
-        """The caller must hold `_packing`."""
-        from zmesh._runtime.files.sender import Sender
+        digest, oid = self.ask_driver(kind, value)
+        return Package(digest, bytes.fromhex(oid))
 
-        self._sender = self._sender or Sender(self._store, self._revisions_in_use)
-        return self._sender
+    def ask_driver(self, kind: str, value: Any) -> Any:
+        """Return what `answer` returns in the driver of this job. Blocks.
+
+        Raises:
+            RuntimeEnvError: It has failed there.
+        """
+        if self.began:
+            return self.answer(kind, value)
+        session, core = self._session, self._session.core
+        with session.reactor.turn():
+            ticket = core.tickets.ask()
+            request = FilesRequest(ticket.seq, kind, json.dumps(value).encode())
+            core.effects.append(Send(self.job_config["driver"], request))
+        reply = session.redeem(ticket, None)
+        if reply.error:
+            raise RuntimeEnvError(reply.error)
+        return json.loads(reply.data)
+
+    def answer(self, kind: str, value: Any) -> Any:
+        """In a driver, answer a FilesRequest."""
+        if kind == "compare":
+            return self._files().compare(value)
+        if kind == "working_dir":
+            package = self._package(value, self._shared_excludes[value], module=False)
+        else:
+            with _packing:
+                package = self._files().snapshot(*value)
+        return [package.digest, package.oid.hex()]
+
+    def _files(self) -> "DriverFiles":
+        from zmesh._runtime.files.driver import DriverFiles
+
+        self._driver_files = self._driver_files or DriverFiles(self.share, self._packed, self._store)
+        return self._driver_files
 
     def _store(self, archive: bytes) -> ObjectRef[Any]:
         ref: ObjectRef[Any] = self._session.values.put(archive)
         self._session.promote([ref._entry])
         return ref
-
-    def _revisions_in_use(self) -> set[str]:
-        return self._session.tasks.revisions_in_use()
 
     def _packed(self, key: Any, files: "list[File]") -> "Package":
         """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""

@@ -5,7 +5,7 @@ import sys
 import threading
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -48,10 +48,6 @@ class Tasks:
         self._held_classes: weakref.WeakKeyDictionary[Spec, list[ClassVersions]] = weakref.WeakKeyDictionary()
         # Whether a function or class of the user has been registered. Those of zmesh._jobs do not count.
         self.has_user_code = False
-        # In a driver: called before each call that is sent with the program's files, with the digest of their package.
-        self.check_files: Callable[[str], None] | None = None
-        # For the spec of an actor class, its copy that has the latest files.
-        self._with_files: weakref.WeakKeyDictionary[Spec, Spec] = weakref.WeakKeyDictionary()
 
     def register(
         self,
@@ -132,13 +128,11 @@ class Tasks:
             self.has_user_code = not str(getattr(code, "__module__", "")).startswith("zmesh._jobs.")
 
     def _attach_program(self, options: dict[str, Any], context: Any) -> None:
-        """Add the driver's files and context to the options of a new spec."""
+        """Add the driver's code and context to the options of a new spec."""
         sent = {**self._session.environments.program_package(), "place": context}
         options["options"] = options.get("options", {}) | {
             name: value for name, value in sent.items() if value is not None
         }
-        if "program" in sent and self.check_files:  # replacing the method keeps calls on one host free of this
-            self.submit = self._check_files_and_submit  # type: ignore[method-assign]
 
     def _store_if_large(self, pickled: PickledFunction) -> StoredBlob | None:
         """Put a large function into the object store if other hosts may need it, and there is space."""
@@ -170,13 +164,6 @@ class Tasks:
             self._mark_recent(key, spec)
         return spec
 
-    def revisions_in_use(self) -> set[str]:
-        """Empty the cache of recent specs, and return the digests of the program's files that the others refer to."""
-        with self._reactor.lock:
-            self._recent.clear()
-            self._recent_bytes = 0
-            return {spec.options["program"][0] for spec in list(self._core.specs.values()) if "program" in spec.options}
-
     def _mark_recent(self, key: Hashable, spec: Spec) -> None:
         """Mark a task spec as most recently used, and evict the oldest if the cache is full. Requires the lock."""
         recent = self._recent
@@ -204,44 +191,6 @@ class Tasks:
             for entry in entries:
                 entry.refs += 1
             return [ObjectRef(entry, self._session) for entry in entries]
-
-    def with_current_files(self, base: Spec) -> Spec:
-        """Return the spec for a new actor of a class: a copy if the program's files have changed since it was made."""
-        if not self.check_files or "program" not in base.options or "working_dir" in base.options.get("env", ()):
-            return base
-        self._session.check_open()
-        spec = self._with_files.get(base, base)
-        if sent := self._session.environments.newer_package(spec.options):
-            fields = ("num_returns", "digest", "blob", "max_retries", "priority", "held", "fallbacks", "call_site")
-            options = {name: value for name, value in (base.options | sent).items() if value is not None}
-            with self._reactor.lock:
-                spec = self._core.new_spec(
-                    base.job, base.name, base.shape, options=options, **{name: getattr(base, name) for name in fields}
-                )
-                spec.stored_blob, spec.defined, spec.modules = base.stored_blob, base.defined, base.modules
-                if base.siblings is not None:
-                    spec.join(base.siblings)
-                self._with_files[base] = spec
-        else:
-            self.check_sent_files(spec)
-        if spec is not base:
-            spec.held, self._held_classes[spec] = base.held, self._held_classes.get(base, [])
-        return spec
-
-    def check_sent_files(self, spec: Spec) -> None:
-        """Warn if the files that were sent with a function or class have been edited since."""
-        if self.check_files and (program := spec.options.get("program")):
-            self.check_files(program[0])
-
-    def _check_files_and_submit(
-        self,
-        spec: Spec,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        captured: change_detection.CapturedGlobals | None = None,
-    ) -> Any:
-        self.check_sent_files(spec)
-        return Tasks.submit(self, spec, args, kwargs, captured)
 
     def submit(
         self,

@@ -18,6 +18,10 @@ if TYPE_CHECKING:
     from zmesh._options.ignore_files import Exclusions
 
 DIRECTORIES_MAX = 500  # that one program names
+SECRETS = (".env", ".env.*")  # these are hidden outside the directories that the user has named
+# Unless it is named, none of these is shared, nor what is in the second group. The rest of /usr counts as that too.
+_SYSTEM = ("/opt", "/private", "/run", "/usr/local/src", "/usr/src", "/var", "/var/lib", "/var/log")
+_SYSTEM_TREES = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/private/etc", "/proc", "/sbin", "/sys", "/System")
 PLACEHOLDER_MODE = 0o1700  # marks an empty directory on a host that exists only to be mounted on
 
 
@@ -51,24 +55,22 @@ class Share(NamedTuple):
     commands: Sequence[str] = ()  # the directories on the program's PATH
     platform: str = ""
     libraries: Sequence[str] = ()  # those on its LD_LIBRARY_PATH
+    named: Sequence[str] = ()  # the real paths of the directories that the user has named
+    interpreter: str = ""  # the program's `sys.executable`
+    is_fenced: bool = False  # whether tasks fail if they reach for the user's other files
 
     def contains(self, path: str) -> bool:
         """Return whether a path is in a shared directory."""
         return any(is_below(path, top) for top in (*self.roots, *self.aliases))
 
+    def is_named(self, path: str) -> bool:
+        """Return whether a real path is in a directory that the user has named."""
+        return any(is_below(path, top) for top in self.named)
+
     def named_in(self, directory: str) -> dict[str, str]:
         """Return {relative name: real path} of the shared directories below one. Needs no file system."""
         paths = [path for path in (*self.roots, *self.aliases) if is_below(path, directory) and path != directory]
         return {os.path.relpath(path, directory): self.aliases.get(path, path) for path in outermost(paths)}
-
-    def entries_in(self, directory: str) -> dict[str, str]:
-        """Like `named_in`, with the links at the top of an unshared directory that lead into shared ones."""
-        if self.contains(directory):
-            return {}
-        links = {}
-        with contextlib.suppress(OSError), os.scandir(directory) as entries:
-            links = {entry.name: os.path.realpath(entry) for entry in entries if entry.is_symlink()}
-        return self.named_in(directory) | {name: real for name, real in links.items() if self.contains(real)}
 
 
 class Order(NamedTuple):
@@ -87,12 +89,13 @@ class Order(NamedTuple):
 class View(NamedTuple):
     """How the workers of one host reach a job's shared directories. By default they are simply there."""
 
-    problem: str = ""  # why they cannot
+    problem: str = ""  # why they cannot be mounted, so that workers use a snapshot
     status_file: str = ""  # see mount/workers.py
     namespaces: Sequence[str] = ()  # the paths of those to enter
     moved: Mapping[str, str] = {}  # without namespaces: where each directory is mounted instead
     scaffolds: Sequence[str] = ()  # see `namespace.Plan`
     trusted: Sequence[str] = ()  # likewise
+    lacking: Sequence[str] = ()  # with a problem: the roots that the host lacks, if that is known
 
 
 def of_job(config: Mapping[str, Any], job: bytes) -> Share | None:
@@ -100,28 +103,23 @@ def of_job(config: Mapping[str, Any], job: bytes) -> Share | None:
     return Share(*config["share"]) if shares_directories(config, job) else None
 
 
-def describe(given: object) -> Share | None:
-    """Validate the argument `share` of `init`, or else the environment variable.
+def describe(given: object, directories: Sequence[str] = (), *, is_fenced: bool = False) -> Share | None:
+    """Return what a program shares, or None if it has no `directories` and names none.
+
+    Args:
+        given: The argument `share` of `init`. None stands for the environment variable.
+        directories: Those of the program, which are shared as far as that is safe.
 
     Raises:
-        ConfigError: A directory does not exist, or must not be shared.
+        ConfigError: A named directory does not exist, or must not be shared.
     """
-    setting = "share"
-    if given is None:
-        setting, given = SHARE_VARIABLE, [*filter(None, os.environ.get(SHARE_VARIABLE, "").split(os.pathsep))]
-        if os.environ.get(SHARE_VARIABLE) == start.SHARE:  # the program may have changed its directory since
-            given = [os.path.join(start.DIRECTORY, os.path.expanduser(path)) for path in given]
-    elif isinstance(given, str | os.PathLike):
-        given = [given]
-    if not isinstance(given, list | tuple) or not all(isinstance(path, str | os.PathLike) for path in given):
-        raise ConfigError(f"share must be a list of directories; got {given!r}")
-    if not given:
+    setting, paths = _named(given)
+    if not (paths or directories):
         return None
-    if len(given) > DIRECTORIES_MAX:
-        raise ConfigError(f"{setting} names more than {DIRECTORIES_MAX} directories: name one that contains them")
-    real_paths = dict(_resolve(setting, os.fsdecode(path)) for path in given)
+    named = dict(_resolve(setting, path) for path in paths)
+    real_paths = _defaults(directories) | named
     tops = outermost([*real_paths.values()])
-    _refuse_hidden(setting, real_paths.values(), tops)
+    _refuse_hidden(setting, named.values(), tops)
     with contextlib.suppress(OSError):  # a shell keeps the links through which the user has entered a directory
         logical = os.environ.get("PWD", "")
         if os.path.isabs(logical) and is_text(logical + (real := os.path.realpath(logical, strict=True))):
@@ -141,14 +139,81 @@ def describe(given: object) -> Share | None:
         [*filter(is_text, os.get_exec_path())],
         platform(),
         [*filter(is_text, os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep))],
+        outermost([*named.values()]),
+        sys.executable if is_text(sys.executable) else "",
+        is_fenced,
     )
 
 
-def rules_of(top: str) -> "Exclusions":
-    """Return what decides which absolute paths, without their first separator, a shared directory hides."""
-    from zmesh._options.ignore_files import Exclusions
+def _named(given: object) -> tuple[str, list[str]]:
+    """Return the name of the setting that applies, and its paths."""
+    setting = "share"
+    if given is None:
+        setting, given = SHARE_VARIABLE, [*filter(None, os.environ.get(SHARE_VARIABLE, "").split(os.pathsep))]
+        if os.environ.get(SHARE_VARIABLE) == start.SHARE:  # the program may have changed its directory since
+            given = [os.path.join(start.DIRECTORY, os.path.expanduser(path)) for path in given]
+    elif isinstance(given, str | os.PathLike):
+        given = [given]
+    if not isinstance(given, list | tuple) or not all(isinstance(path, str | os.PathLike) for path in given):
+        raise ConfigError(f"share must be a list of directories; got {given!r}")
+    if len(given) > DIRECTORIES_MAX:
+        raise ConfigError(f"{setting} names more than {DIRECTORIES_MAX} directories: name one that contains them")
+    return setting, [*map(os.fsdecode, given)]
 
-    return Exclusions(os.sep, rayignore=False, gitignore=False, ignore_case=_ignores_case(top))
+
+def _defaults(directories: Sequence[str]) -> dict[str, str]:
+    """Return {path: real path} of those directories that may be shared unasked, and of their links' targets."""
+    found = {path: os.path.realpath(path) for path in directories if is_project(path)}
+    for directory in set(found.values()):
+        for link in _links_in(directory):
+            real = os.path.realpath(link)
+            is_new = not any(is_below(real, top) for top in found.values())
+            is_environment = os.path.exists(f"{real}/pyvenv.cfg")
+            if is_new and is_project(real) and not is_environment and len(found) < DIRECTORIES_MAX:
+                found[real] = real
+            # Hosts follow a link by its text, which may pass through further links.
+            target = os.path.normpath(os.path.join(directory, os.readlink(link)))
+            if real in found and is_text(target) and os.path.realpath(target) == real:
+                found.setdefault(target, real)
+    return found
+
+
+def _links_in(directory: str) -> list[str]:
+    """Return the links at the top of a directory that hosts see."""
+    with contextlib.suppress(OSError, ConfigError), os.scandir(directory) as entries:
+        if links := sorted(entry.path for entry in entries if entry.is_symlink()):
+            rules = rules_of(directory, named=())
+            return [link for link in links if not rules.matches(link[1:], is_directory=os.path.isdir(link))]
+    return []
+
+
+def is_project(path: str) -> bool:
+    """Return whether a directory may be shared without being named."""
+    try:
+        path, real = _resolve("", path)
+        status = os.stat(real)
+    except (ConfigError, OSError):
+        return False
+    if status.st_mode & stat.S_IWOTH or real in _SYSTEM or any(is_below(real, top) for top in _SYSTEM_TREES):
+        return False
+    if is_below(real, "/usr") and not any(is_below(real, top) for top in ("/usr/src", "/usr/local/src")):
+        return False
+    if any(is_below(real, f"{os.path.realpath(sys.prefix)}/{name}") for name in ("bin", "lib")):
+        return False
+    homes = [os.path.realpath(home) for home in _homes(status) if home != os.sep]
+    return not any(real.startswith(f"{home}/.") for home in homes)
+
+
+def rules_of(top: str, named: Sequence[str]) -> "Exclusions":
+    """Return what decides which absolute paths, without their first separator, a shared directory hides."""
+    from zmesh._options.ignore_files import Exclusions, literal_pattern
+
+    defaults = []
+    if not any(is_below(top, path) for path in named):
+        inside = [literal_pattern(path[1:]) for path in named if is_below(path, top)]
+        defaults += [f"{literal_pattern(top[1:])}/**/{name}" for name in SECRETS]
+        defaults += [f"!{pattern}{end}" for pattern in inside for end in ("", "/**")]
+    return Exclusions(os.sep, defaults, rayignore=False, gitignore=False, ignore_case=_ignores_case(top))
 
 
 def _ignores_case(path: str) -> bool:
@@ -168,7 +233,7 @@ def _refuse_hidden(setting: str, paths: Iterable[str], tops: Sequence[str]) -> N
     for path, top in itertools.product(paths, tops):
         names = os.path.relpath(path, top).split(os.sep) if path != top and is_below(path, top) else []
         for folder in itertools.islice(itertools.accumulate(names, os.path.join, initial=top), 1, None):
-            if rules_of(top).matches(folder[1:], is_directory=True):
+            if rules_of(top, [top]).matches(folder[1:], is_directory=True):
                 raise ConfigError(
                     f"{setting} names {path}, but {IGNORE_FILES[0]} hides {folder} from the hosts. Remove it there"
                 )
@@ -181,8 +246,6 @@ def platform() -> str:
 
 def _resolve(setting: str, given: str) -> tuple[str, str]:
     """Return the absolute path and the real path of a directory."""
-    import pwd
-
     try:
         real = os.path.realpath(os.path.expanduser(given), strict=True)
         path, status = os.path.abspath(os.path.expanduser(given)), os.stat(given and f"{real}/.")
@@ -191,16 +254,23 @@ def _resolve(setting: str, given: str) -> tuple[str, str]:
         raise ConfigError(f"{setting} names {given!r}, which is not a usable directory: {reason}") from None
     if not is_text(path + real):
         raise ConfigError(f"{setting} names {given!a}, whose path is not valid UTF-8: share the directory above it")
-    homes = [os.sep, os.path.expanduser("~")]
-    for user in (os.getuid(), status.st_uid):
-        with contextlib.suppress(KeyError):
-            homes.append(pwd.getpwuid(user).pw_dir)
-    if real in ("/home", "/Users") or any(_holds(status, home) for home in homes):
+    if real in ("/home", "/Users") or any(_holds(status, home) for home in _homes(status)):
         raise ConfigError(
             f"{setting} names {real}, but a home directory and those above it are never shared, because they hold "
             "keys and passwords. Name the directories that tasks need, such as ~/work"
         )
     return path if os.path.realpath(path) == real else real, real
+
+
+def _homes(status: os.stat_result) -> set[str]:
+    """Return the root, and the home directories of this user and of a file's owner."""
+    import pwd
+
+    homes = {os.sep, os.path.expanduser("~")}
+    for user in {os.getuid(), status.st_uid}:
+        with contextlib.suppress(KeyError):
+            homes.add(pwd.getpwuid(user).pw_dir)
+    return homes
 
 
 def _holds(directory: os.stat_result, path: str) -> bool:

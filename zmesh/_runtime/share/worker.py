@@ -10,7 +10,6 @@ from typing import Any
 
 import msgpack
 
-from zmesh._base.log import warn
 from zmesh._core.tasks.shared_files import News
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.settings import (
@@ -21,7 +20,6 @@ from zmesh._runtime.share.settings import (
     is_placeholder,
     platform,
 )
-from zmesh.exceptions import RuntimeEnvError
 
 _STATUS_BYTES = 32 << 10
 
@@ -47,7 +45,7 @@ class Shared:
         self._is_actor = False
         self._ticket = 0
         self.confirmed: dict[int, OSError | None] = {}
-        self.is_detached = False
+        self.substitutes: dict[str, str] = {}  # in a snapshot, for a working directory that is not shared
         self._has_view = False
         self._status = -1
         self._failure = -inf, 0, ""  # the latest error that fails tasks: (when it was read, number, note)
@@ -68,24 +66,36 @@ class Shared:
         if self.view.status_file:
             self._status, self.is_mounted = os.open(self.view.status_file, os.O_RDONLY), True
 
-    def join(self, share: Share | None, *, is_detached: bool) -> None:
-        """Begin to work for a job."""
-        self.share = share if self._has_view else None
-        self.is_detached = is_detached
+    def join(self, share: Share | None, *, is_local: bool) -> None:
+        """Begin to work for a job. `is_local` says that its program runs on this machine."""
+        self.share = share if self._has_view or is_local else None
 
-    def check(self) -> None:
-        """Raise RuntimeEnvError if tasks would not find the shared directories, and warn if not at their own paths."""
-        host = os.uname().nodename
-        if self.view.problem:
-            raise RuntimeEnvError(f"the host {host} cannot see the shared directories: {self.view.problem}")
-        if self.view.moved:
-            from zmesh._system import mounts
+    def use_own(self, share: Share) -> None:
+        """In a detached actor, use these directories, which this host has in common with the program's machine."""
+        self.share = share._replace(aliases={})
 
-            text = (
-                f"the host {host} denies user namespaces, so its tasks reach the shared directories only by relative "
-                f"paths, not absolute ones. To lift that limit, {mounts.namespace_remedy()}"
-            )
-            warn("share.relative_paths", text, key="")
+    def use_snapshot(self, moved: Mapping[str, str]) -> None:
+        """Find these directories of the program's machine in a snapshot from now on."""
+        self.view = self.view._replace(moved=moved)
+
+    def guard(self, share: Share, limit: str, snapshots: str = "") -> None:
+        """See the guard."""
+
+    def unguarded(self) -> contextlib.AbstractContextManager[None]:
+        """See the guard."""
+        return contextlib.nullcontext()
+
+    def take_used(self) -> dict[str, bool]:
+        """See the guard."""
+        return {}
+
+    def is_fenced(self, path: str) -> bool:
+        """See the fence."""
+        return False
+
+    def refuses_in_mount(self, path: str) -> bool:
+        """Return whether the mount shows a directory of the program's machine at this path, and refuses every use."""
+        return bool(self.view.status_file) and not self.view.moved and self.is_fenced(path)
 
     def contains(self, path: str) -> bool:
         """Return whether a path of this host is in a shared directory."""
@@ -97,6 +107,10 @@ class Shared:
         """Return where this host has a path of the program's machine."""
         moved = self.view.moved.items()
         return next((here + path[len(there) :] for there, here in moved if is_below(path, there)), path)
+
+    def working_directory(self, path: str) -> str:
+        """Return where tasks run if the program is in this directory."""
+        return self.substitutes.get(path) or self.locate(path)
 
     def is_scaffold(self, path: str) -> bool:
         """Return whether a directory exists only as the way to a shared one."""
@@ -249,8 +263,6 @@ class Shared:
 
     def why_missing(self, path: str) -> str:
         """Return why this host lacks a file that is not in a shared directory here."""
-        if self.locate(path) != path:
-            return "That host denies user namespaces, so only relative paths reach the shared directories"
         return f"{path} is not in a shared directory. If it is the program's, add its directory to {SHARE_VARIABLE}"
 
     def _take_errors(self, request: Status) -> list[tuple[int, str, bool]]:

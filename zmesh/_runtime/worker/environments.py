@@ -10,7 +10,7 @@ import importlib.util
 import os
 import site
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from time import monotonic, tzset
 from typing import Any
 
@@ -18,13 +18,13 @@ from zmesh import _system
 from zmesh._base.files import aws
 from zmesh._options import environments as envs
 from zmesh._options import job_directories
-from zmesh._runtime.files.worker import WorkerFiles, preload
+from zmesh._runtime.files import missing
+from zmesh._runtime.files.worker import WorkerFiles
 from zmesh._runtime.program import package_versions, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
 from zmesh._runtime.share import settings as share_settings
 from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker import virtual_environments as venvs
-from zmesh._wire.messages import CopyReport
 from zmesh.exceptions import RuntimeEnvError
 
 RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before setup is retried
@@ -33,8 +33,8 @@ RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for
 def prepare_for_other_hosts() -> None:
     """In a fork server, do once what each worker of another host's program would otherwise repeat at its start."""
     from zmesh._runtime.host import packages
+    from zmesh._system import mounts  # noqa: F401
 
-    preload()
     packages.installed()
 
 
@@ -43,14 +43,14 @@ class Environment:
 
     Args:
         fetch: A function that takes a package's ObjectID and returns the package's bytes. The function may block.
-        report: Sends a message to `driver`. Called from any thread.
+        ask_driver: Returns the answer of `driver` to a FilesRequest. It blocks.
     """
 
     def __init__(
-        self, fetch: Callable[[bytes], bytes], report: Callable[[CopyReport], None] = lambda message: None
+        self, fetch: Callable[[bytes], bytes], ask_driver: Callable[[str, Any], Any] = lambda kind, value: None
     ) -> None:
         self.program = ProgramFiles()
-        self.files = WorkerFiles(self.program, fetch, report)
+        self.files = WorkerFiles(self.program, fetch, ask_driver)
         self._cache = self.files.cache
         self._entered_id = ""  # the ID of the environment that is set up
         self.driver = b""  # the driver of the job, or the one that has created its detached actors
@@ -68,10 +68,11 @@ class Environment:
         """Apply a job's working directory, import path and settings, as captured by `job_config` in the driver."""
         self._job_config = self._config = config
         self.driver = config.get("driver", b"")
-        shared.join(share_settings.of_job(config, job_id), is_detached=config.get("driver", job_id) != job_id)
+        shared.join(share_settings.of_job(config, job_id), is_local=self.program.is_local(config))
         self._apply_config()
         shared.dismiss_errors(is_over=True)  # those of checking the import path
         self.files.join(config, job_id)
+        missing.is_elsewhere = self.program.elsewhere
 
     def follow(self, config: dict[str, Any] | None) -> None:
         """Apply the directory, import path and settings that the driver had when it registered a function.
@@ -87,6 +88,15 @@ class Environment:
         job_directories.hold(os.fsdecode(self._config["cwd"]))
         self.program.take_over(self._job_config | self._config)
         _set_variables(self.variables)
+        self._restore_paths()
+
+    def enter_program(self, options: Mapping[str, Any]) -> None:
+        """See `WorkerFiles.enter`."""
+        if self.program.elsewhere:
+            self.files.enter(options)
+            self._restore_paths()
+
+    def _restore_paths(self) -> None:
         sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._path_prefix, *sys.path])))
         self.restore_directory()
 
@@ -127,9 +137,7 @@ class Environment:
         variables = dict(description.get("env_vars", {}))
         packages = [self.files.unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
         if "working_dir" in description:
-            packages[0] = _job_directory(description) or self.files.working_copy(
-                packages[0], _shared_links(description)
-            )
+            packages[0] = self._working_dir(description, packages[0])
         effective: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
         if "py_executable" in description:
             effective["py_executable"] = description["py_executable"]
@@ -154,7 +162,6 @@ class Environment:
         if "working_dir" in description:
             os.chdir(packages[0])
             effective["working_dir"] = packages[0]
-            self.files.enter_working_dir(packages[0], self._config.get("cwd", ""))
         if "py_modules" in description:
             effective["py_modules"] = packages["working_dir" in description :][: len(description["py_modules"])]
         _set_variables(variables)
@@ -167,10 +174,6 @@ class Environment:
             except Exception as error:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
-    def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None, layout: bytes) -> None:
-        """See `WorkerFiles.enter_program`."""
-        self.files.enter_program(package, fingerprint, layout, os.fsdecode(self._config.get("cwd", package[-1])))
-
     def launch_directory(self, digest: str, oid: bytes) -> str:
         """Return the copy of `working_dir` in which the `py_executable` command starts.
 
@@ -178,23 +181,16 @@ class Environment:
         """
         return self.files.launcher_copy(digest, oid)
 
-
-def _job_directory(description: Mapping[str, Any]) -> str:
-    """Return the original of the `working_dir` if it is shared, or is a submitted job's on this host. Otherwise ""."""
-    digest, file_view, path = description.get("job_directory", ("", "", ""))
-    if digest == description["working_dir"][0] and file_view == envs.SHARED_VIEW:
-        if shared.share is None:
-            raise RuntimeEnvError(
-                f"the working_dir {path} is shared, so only the program itself can create detached actors"
-            )
-        return shared.locate(path) if shared.share.contains(path) else ""
-    is_same = digest == description["working_dir"][0] and file_view == _system.file_view_id()
-    return path if is_same and job_directories.hold(path) else ""
-
-
-def _shared_links(description: Mapping[str, Any]) -> dict[str, str]:
-    digest, file_view, path = description.get("job_directory", ("", "", ""))
-    return shared.links_in(path) if (digest, file_view) == (description["working_dir"][0], envs.SHARED_VIEW) else {}
+    def _working_dir(self, description: Mapping[str, Any], package: str) -> str:
+        """Return the original of the `working_dir` if it is shared, or is a submitted job's here. Otherwise a copy."""
+        digest, file_view, path = description.get("job_directory", ("", "", ""))
+        if digest != description["working_dir"][0]:
+            return self.files.working_copy(package, {})
+        if file_view == envs.SHARED_VIEW and shared.share is not None and shared.share.contains(path):
+            return self.files.shared_working_dir(path)
+        if file_view == _system.file_view_id() and job_directories.hold(path):
+            return str(path)
+        return self.files.working_copy(package, shared.links_in(path) if file_view == envs.SHARED_VIEW else {})
 
 
 def _set_variables(variables: dict[str, str]) -> None:

@@ -8,6 +8,7 @@ and the node notifies the tasks' owners.
 """
 
 import contextlib
+import errno
 import os
 import pickle
 import signal
@@ -22,6 +23,7 @@ from typing import Any
 
 from zmesh._base.files import aws
 from zmesh._base.log import set_route, warn
+from zmesh._base.tracebacks import as_refusal
 from zmesh._core import effects as fx
 
 # Unused here, but imported now so that the forkserver loads it once for all workers.
@@ -45,7 +47,7 @@ from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.output.worker_streams import WorkerOutput
 
 # Some of these are also imported only so that the forkserver loads them for all workers.
-from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode, state, wrapped_functions  # noqa: F401
+from zmesh._runtime.program import generators, loggers, preload, ray_mode, state, wrapped_functions  # noqa: F401
 from zmesh._runtime.program.package_versions import Difference, ImportWatch
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
@@ -88,7 +90,7 @@ from zmesh._wire.messages import (
     RETRYABLE,
     UNIT,
     Attach,
-    CopyReport,
+    FilesRequest,
     Hello,
 )
 from zmesh._wire.messages.nodes import PackageVersions
@@ -170,7 +172,8 @@ class Worker:
         self.session: Session = WorkerSession(self)
         self._functions = LoadedFunctions(self.core, self.reactor, self.session.values, lambda spec: self._load(spec))
         self._arguments = TaskArguments(self.core, self.reactor, self.store, self.session.values)
-        self.environment = Environment(self._fetch_package, self._report_copy)
+        self.environment = Environment(self._fetch_package, lambda *asked: self.session.environments.ask_driver(*asked))
+        aws.request_marker = lambda location: self._tell_driver("marker", os.fsencode(location))
         aws.is_driver_running = self._is_driver_running
 
     def begin(self, start: WorkerStart) -> None:
@@ -223,8 +226,8 @@ class Worker:
                 self._held.drain()
         exit_handlers.finish()
         # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
-        # needs them any more, unless they are warnings or tell the driver whether there are files to fetch.
-        if self.environment.files.finish() or self.core.sent_warnings or not self.core.shutdown.job_ended:
+        # needs them any more, unless they are warnings.
+        if self.core.sent_warnings or not self.core.shutdown.job_ended:
             self.session.close(linger_ms=1000)
         self.output.linger()
         exit_handlers.exit_natively()
@@ -426,18 +429,10 @@ class Worker:
             self._entered_spec = spec
             return
         self._entered_spec = None
-        config, description, program = map(spec.options.get, ("place", "env", "program"))
-        if "working_dir" in (description or {}):
-            program = None
-        shared.check()
+        config, description = spec.options.get("place"), spec.options.get("env")
         self.environment.follow(config)
-        modules = spec.options.get("modules")
-        if self.environment.program.elsewhere and not {"working_dir", "py_modules"} & {*(description or ())}:
-            outdated_modules.require(modules)
-        if program is not None:
-            fingerprint, layout = spec.options.get("fingerprint"), spec.options["layout"]
-            self.environment.enter_program(program, fingerprint, layout)
-            program = {"program": program, "fingerprint": fingerprint, "layout": layout, "modules": modules}
+        self.environment.enter_program(spec.options)
+        self._checks_host |= self.environment.files.has_snapshot
         if description is not None:
             # Select the GPUs first, because a setup hook may initialize the GPU driver.
             self.gpus.restore(description.get("env_vars", {}))
@@ -446,8 +441,8 @@ class Worker:
         if versions := spec.options.get("versions"):
             requirements, _ = (description or {}).get("pip", ((), ""))
             self._watch_imports(versions[0], versions[1], requirements)
-            program = {**(program or {}), "versions": versions}
-        self.session.environments.inherit(config, program, description, self.environment.here)
+        program = {name: spec.options[name] for name in ("code", "snapshot", "versions") if name in spec.options}
+        self.session.environments.inherit(config, program or None, description, self.environment.here)
         if self._changes.expired:
             self.environment.restore_directory()
         self._entered_spec, self._changes = spec, change_detection.changes()
@@ -463,15 +458,18 @@ class Worker:
         if not (is_current or self.environment.program.has_own_interpreter):
             self._imports = ImportWatch(of_program, cache_root(), requirements, report)
             self._checks_host = True
-            if self.environment.files.accesses is not None:
-                self.environment.files.accesses.on_command = self._imports.add_command
 
     def _check_host(self) -> None:
-        """Report the packages and files that tasks have used, and that may differ from the program's."""
+        """Report the packages that tasks have used, and that may differ from the program's.
+
+        Raises:
+            OSError: They have used a file of which their snapshot lacks the current version.
+        """
         if self._imports is not None:
             self._imports.check()
-        if (accesses := self.environment.files.accesses) is not None and accesses.has_news:
-            accesses.check()
+        if self.environment.files.has_snapshot and (problem := self.environment.files.problem()):
+            self._entered_spec = None  # the next task gets a new snapshot
+            raise as_refusal(OSError(errno.ESTALE, problem))
 
     def _fetch_package(self, oid: bytes) -> bytes:
         installs_packages = self.running is not None and "pip" in self.running.spec.options.get("env", ())
@@ -487,10 +485,9 @@ class Worker:
         # Only detached actors outlive their driver. The question still makes the others wait while it is offline.
         return collector.is_running(self.session, self.environment.driver) or not self.environment.files.is_detached
 
-    def _report_copy(self, report: CopyReport) -> None:
+    def _tell_driver(self, kind: str, data: bytes) -> None:
         with contextlib.suppress(MeshError), self.reactor.turn(poll=False):  # the node may have died
-            self.core.effects.append(fx.Send(self.environment.driver, report))
-            self.core.effects.append(fx.Send(self.core.node, report))
+            self.core.effects.append(fx.Send(self.environment.driver, FilesRequest(0, kind, data)))
 
     def arguments(self, running: Running) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Deserialize the arguments of an actor call.
@@ -580,7 +577,11 @@ class Worker:
                 'or let zmesh send it: zmesh.init(runtime_env={"py_modules": [...], "pip": [...]}), '
                 'or in a uv project runtime_env={"uv": "uv.lock"}'
             )
-        self._check_host()
+        try:
+            self._check_host()
+        except (OSError, MeshError) as cause:
+            with contextlib.suppress(AttributeError):  # its attributes are frozen
+                as_refusal(error).add_note(str(cause))
         missing.add_note(error)
         state.explain(error)
         error = as_bdb_quit(error)
@@ -659,7 +660,8 @@ class Worker:
                 set_route(WorkerRoute(self.reactor, self.core.send_warning, lambda: self.session.job, config))
                 loggers.send = self.output.send_record if config.get("driver") == message.job else None
             self.environment.join(config, message.job)
-            self._checks_host |= self.environment.files.accesses is not None
+            if self.environment.program.elsewhere and config.get("driver") == message.job:
+                self.core.effects.append(fx.Send(message.job, FilesRequest(0, "joined", b"")))
             self.session.environments.job_config = config
         self.recorder.set_job(message.job)
         self.debugger.set_job(message.job)

@@ -14,7 +14,7 @@ A *client* is a process that may submit tasks: a driver or a worker.
 """
 
 from zmesh._wire.messages.actors import *
-from zmesh._wire.messages.copies import *
+from zmesh._wire.messages.files import *
 from zmesh._wire.messages.groups import *
 from zmesh._wire.messages.links import *
 from zmesh._wire.messages.monitoring import *

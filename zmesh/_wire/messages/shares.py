@@ -1,7 +1,5 @@
 """The messages of shared directories; see docs/internals/share.md."""
 
-from typing import Any
-
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import message
 
@@ -12,22 +10,6 @@ class ShareFrame:
 
     job: PeerID
     frame: bytes
-
-
-@message(181)
-class CheckShare:
-    """Node to a node that has not announced that it can mount: could its workers see this job's directories anyway?"""
-
-    job: PeerID
-    config: dict[str, Any]
-
-
-@message(182)
-class ShareChecked:
-    """The reply to CheckShare. `problem` is empty if they could."""
-
-    job: PeerID
-    problem: str
 
 
 @message(190)

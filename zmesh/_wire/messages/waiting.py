@@ -25,7 +25,6 @@ class Infeasible:
 
     shape: Shape
     text: str
-    left_out: bool = False  # some members could, but they cannot see the shared directories
 
 
 @message(104)

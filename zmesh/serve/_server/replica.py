@@ -19,7 +19,6 @@ from zmesh.serve._routing.load_reports import LoadReporter, RequestMetrics
 from zmesh.serve._server import forwarding
 from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.asgi_app import Lifespan
-from zmesh.serve._server.input_files import InputFiles
 from zmesh.serve._server.listener import is_draining
 from zmesh.serve._server.reconfiguring import Reconfigurer
 from zmesh.serve._server.replica_logging import start_log
@@ -69,7 +68,6 @@ class Replica:
         self._unfinished: dict[int, tuple[forwarding.ForwardedRequest, asyncio.TimerHandle]] = {}
         self._retiring = False
         self._loop_blocks = 0
-        self._inputs = InputFiles()
 
     async def exists(self) -> None:
         """Return as soon as the actor has a process."""
@@ -94,15 +92,14 @@ class Replica:
         start_log(self._logging, self._context)
         target, args, kwargs = internal.deserialize(self._blob)
         self._blob = b""
-        with self._inputs.recording([*args, *kwargs.values()]):
-            with event_loop.constructing():
-                servable = UserCallable(target, args, kwargs)
-            event_loop.adopt_running_loop(min(self._settings.ongoing_max, THREADS_MAX))
-            if servable.init is not None:
-                await servable.init
-            self._servable, self._reconfigurer = servable, Reconfigurer(servable, self._limiter)
-            self._context.servable_object = servable.object
-            await self.reconfigure(user_config)
+        with event_loop.constructing():
+            servable = UserCallable(target, args, kwargs)
+        event_loop.adopt_running_loop(min(self._settings.ongoing_max, THREADS_MAX))
+        if servable.init is not None:
+            await servable.init
+        self._servable, self._reconfigurer = servable, Reconfigurer(servable, self._limiter)
+        self._context.servable_object = servable.object
+        await self.reconfigure(user_config)
         await self.check_health()
         if self._settings.scaled:
             tag, name = self._context.replica_tag, self._context.deployment
@@ -120,12 +117,10 @@ class Replica:
             self._http_server = HTTPServer(
                 app, servable, self._limiter, app_router, http, self._settings, path, self._metrics, is_draining
             )
-            with self._inputs.recording([]):  # an ASGI app may load its model in its lifespan
-                await self._http_server.start()
+            await self._http_server.start()
         elif servable.asgi is not None:
             self._lifespan = Lifespan(servable.asgi)
-            with self._inputs.recording([]):
-                await self._send_lifespan_event("startup")
+            await self._send_lifespan_event("startup")
         await asyncio.sleep(0)  # so that start-up does not count as blocking the loop
         _on_blocked_loop(self._warn_blocked)
 
@@ -274,10 +269,6 @@ class Replica:
     async def is_inconsistent(self) -> bool:
         """Return whether the replica must be retired, because it may retain part of a rejected `user_config`."""
         return self._reconfigurer.is_inconsistent
-
-    async def is_outdated(self) -> bool:
-        """Return whether a module, or a file that the constructor read, has changed since the replica started."""
-        return bool(await event_loop.in_background_thread(self._inputs.have_changed))
 
     async def check_health(self) -> dict[str, int]:
         """Call the user's `check_health`, if there is one, and return the replica's statistics."""

@@ -9,7 +9,6 @@ import contextlib
 import os
 import stat
 
-from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._runs.checkpoints import Checkpoint, is_checkpoint_folder, snapshot_files
 from zmesh._runs.settings import RunConfig
@@ -43,7 +42,6 @@ class HostFolder:
             if not os.access(folder, os.W_OK):
                 self.path = RunConfig(name=os.path.basename(folder)).folder("")
                 os.makedirs(self.path, exist_ok=True)
-            internal.announces_files_in(self.path)
 
     def locate(self, directory: str) -> str:
         """Translate the driver's path of a trial directory to this host's."""

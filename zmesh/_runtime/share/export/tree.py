@@ -27,6 +27,8 @@ ENTERED_MAX = 16
 VISIBLE_MAX = 1000
 _NO_NAMES = frozenset((b"", b".", b".."))
 _IGNORE_FILE = IGNORE_FILES[0]
+_REPOSITORY = re.compile(rb"/\.git(?=/|\Z)", re.IGNORECASE)
+_SECRET = re.compile(rb"/\.env(\.[^/]*)?\Z")
 _CHANGES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _WALK = exports.SEARCH | os.O_DIRECTORY | os.O_NOFOLLOW
 
@@ -61,6 +63,7 @@ class Tree:
         self._identities: dict[tuple[int, int], str] = {}  # of those, which may have further names
         self._rules: dict[bytes, Exclusions] = {}
         self._visible: set[tuple[bytes, bool]] = set()  # the latest arguments of `why_hidden` that these have let pass
+        self._new_repositories: set[bytes] = set()  # those that tasks have created
         self._expiry_s = 0.0
         self._entered: dict[bytes, int] = {}  # the descriptors that `parent` has returned, by path
 
@@ -80,6 +83,8 @@ class Tree:
         fd, name = self._enter_parent(path)
         if changes and os.fsdecode(name).casefold() == _IGNORE_FILE:
             raise ExplainedError(errno.EACCES, f"Tasks on other hosts cannot change {shown(path)}")
+        if changes:
+            self._refuse_repository(path)
         try:
             status = os.lstat(name, dir_fd=fd)
             is_directory = stat.S_ISDIR(status.st_mode)
@@ -88,6 +93,18 @@ class Tree:
         if status is not None or changes:
             self._check(path, status, is_directory, errno.EACCES if changes else errno.ENOENT)
         return fd, name, status
+
+    def _refuse_repository(self, path: bytes) -> None:
+        """Refuse a change to a repository of the user's, whose hooks would run on this machine."""
+        root = self._root_of(path)
+        if not (match := _REPOSITORY.search(path, len(root))) or self._share.is_named(os.fsdecode(path)):
+            return
+        repository = path[: match.end()]
+        if match.start() > len(root) and not os.path.lexists(repository):
+            self._new_repositories.add(repository)
+        if repository not in self._new_repositories:
+            remedy = f"To let tasks change it, add {shown(repository[: match.start()])} to {SHARE_VARIABLE}"
+            raise ExplainedError(errno.EROFS, f"{shown(repository)} is read-only on other hosts. {remedy}")
 
     def _enter_parent(self, path: bytes) -> tuple[int, bytes]:
         root = self._root_of(path)
@@ -188,12 +205,16 @@ class Tree:
         except (OSError, ConfigError) as error:
             problem = str(error).removeprefix("runtime_env: ")
             raise ExplainedError(errno.EIO, f"{shown(path)} cannot be shared: {problem}", fails_task=True) from None
+        if is_ignored and _SECRET.search(path) and not self._share.is_named(os.fsdecode(path)):
+            return f"it may hold secrets. To share it, add {shown(os.path.dirname(path))} to {SHARE_VARIABLE}"
         return f"{_IGNORE_FILE} lists it" if is_ignored else self._withheld.get(path, "")
 
     def special_paths(self, directory: bytes) -> str:
         """See `Listed.special`."""
         self.why_hidden(directory + b"/" + os.fsencode(_IGNORE_FILE), False)  # reads the rules, or says why it cannot
         patterns = [f".*/{re.escape(_IGNORE_FILE)}", *self._patterns_in(directory)]
+        if not self._share.is_named(os.fsdecode(directory)):
+            patterns.append(r".*/\.git(/.*)?")
         return f"(?si:{'|'.join(patterns)})"
 
     def _patterns_in(self, directory: bytes) -> list[str]:
@@ -283,7 +304,7 @@ class Tree:
 
     def _reload(self) -> None:
         self._expiry_s = monotonic() + RULES_S
-        self._rules = {root: rules_of(os.fsdecode(root)) for root in self._roots}
+        self._rules = {root: rules_of(os.fsdecode(root), self._share.named) for root in self._roots}
         self._identities, self._visible = {}, set()
         for path, reason in self._withheld.items():
             with contextlib.suppress(OSError):

@@ -3,32 +3,24 @@
 import glob
 import importlib.util
 import os
-import sys
 
 from zmesh._base.user_modules import is_installed
-from zmesh._options import archives
-from zmesh._runtime.files.sending import selection
 from zmesh._runtime.host import packages
+from zmesh._runtime.share.settings import Share
 
 _NOT_PACKAGES = ("docs", "examples", "test", "tests")  # beside the packages, if a project has no `src` directory
 
 
-def paths_to_send(names: list[str], root: str) -> list[str]:
+def paths_to_send(names: list[str], share: Share | None) -> list[str]:
     """Return the metadata directories and top-level modules of these distributions, if they are installed.
 
     Args:
-        root: The directory of which hosts get a copy anyway, or "". Modules that are complete in that copy are left
-            out, so that they find the files around them.
+        share: Modules in its directories are left out, so that they find the files around them.
     """
     installed = packages.installed()
     distributions = [installed[name] for name in names if name in installed]
-    copied = {file.path for file in selection.files_beside(root, (), as_ray=False)} if root and distributions else set()
-
-    def is_in_copy(path: str) -> bool:
-        is_importable = not is_installed(path) and os.path.dirname(path) in (root, *sys.path)
-        return is_importable and all(file.path in copied for file in archives.files_of(path, module=True, as_ray=False))
-
-    modules = [path for distribution in distributions for path in _modules(distribution) if not is_in_copy(path)]
+    modules = [path for distribution in distributions for path in _modules(distribution)]
+    modules = [path for path in modules if is_installed(path) or not (share and share.contains(path))]
     return list(dict.fromkeys([*(distribution.path for distribution in distributions), *modules]))
 
 

@@ -1,1 +1,0 @@
-"""Selects the files of a program's directory, and sends them in revisions."""

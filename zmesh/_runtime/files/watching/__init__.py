@@ -1,1 +1,0 @@
-"""Notices what a program and its tasks read, write and miss while hosts have copies of its directory."""

@@ -1,0 +1,256 @@
+"""Imports a program's modules from an archive, in a worker on another host. `files/modules.py` selects them.
+
+A module has the `__file__` that it has on the program's machine, but its source and bytecode are in the host's cache.
+An index says what else the program's directories hold, so that an import need not wait for that machine.
+"""
+
+import contextlib
+import importlib.util
+import json
+import linecache
+import os
+import sys
+import threading
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader, all_suffixes
+from types import CodeType, ModuleType
+from typing import Any, NamedTuple
+
+from zmesh._base.user_modules import is_installed
+from zmesh._runtime.share.worker import shared
+from zmesh.exceptions import RuntimeEnvError
+
+LATE_MODULE_S = 5.0  # how long a failing import waits for the program's machine, which may have a new module
+
+
+class Unsent(NamedTuple):
+    """A module that is not in the archive. The fields are those of its file, or of its `__init__.py`."""
+
+    is_source: bool
+    nbytes: int
+    modified_ns: int
+
+
+class Index(NamedTuple):
+    """Accompanies an archive of modules. All paths are those of the program's machine."""
+
+    # The modules of each directory that the archive lacks, by name. None stands for a plain subdirectory.
+    directories: dict[str, dict[str, Unsent | None]]
+    # For each top-level module that the program has imported: the directory that holds it, and its files in that.
+    imported: dict[str, tuple[str, list[str]]]
+    script: str
+
+    def encode(self) -> bytes:
+        """Return the value for a task's options."""
+        return zlib.compress(json.dumps(self).encode())
+
+
+class Code:
+    """The archive from which this process imports. It is the first finder of `sys.meta_path`.
+
+    Args:
+        is_trusted: Returns whether modules may be imported from this host's own directory at a path.
+    """
+
+    def __init__(self, is_trusted: Callable[[str], bool]) -> None:
+        self.unpacked = ""
+        self.index = Index({}, {}, "")
+        self.is_trusted = is_trusted
+        self._cache = ""
+        self._directories: dict[str, str] = {}  # the program's path of each, by its paths on this host
+
+    def use(self, unpacked: str, index: bytes) -> None:
+        """Import from this archive from now on.
+
+        Raises:
+            RuntimeEnvError: This process has already imported the host's own version of a module.
+        """
+        if not self.unpacked:
+            sys.meta_path[:] = [self, *sys.meta_path, _LateModules()]
+            sys.path_hooks.insert(0, self._finder_of)
+        self.unpacked, self._cache = unpacked, os.path.dirname(unpacked)
+        self.index = Index(*json.loads(zlib.decompress(index)))
+        self._directories = {
+            here: path for path in self.index.directories for here in (path, shared.locate(path), unpacked + path)
+        }
+        for entry in [entry for entry in sys.path_importer_cache if os.path.normpath(entry) in self._directories]:
+            del sys.path_importer_cache[entry]
+        if self.index.script and os.path.isfile(unpacked + self.index.script):
+            _remember_source(self.index.script, unpacked + self.index.script)
+        for name in self.index.imported.keys() & sys.modules.keys():
+            spec = getattr(sys.modules[name], "__spec__", None)
+            if spec is None or not spec.has_location or name in sys.stdlib_module_names:
+                continue
+            if not self._may_stand_in(name, spec):
+                raise RuntimeEnvError(
+                    f"{spec.origin} on the host {os.uname().nodename} differs from the module {name} that the program "
+                    "has imported, but the worker has already loaded it. Do not preload it, or update it there"
+                )
+
+    def entry_for(self, path: str) -> str | None:
+        """Return what takes the place of one of the program's directories on the import path, if it is known."""
+        if shared.contains(here := shared.locate(path)):
+            return here
+        return self.unpacked + path if path in self.index.directories else None
+
+    def _finder_of(self, entry: str) -> "_Finder":
+        if (directory := self._directories.get(os.path.normpath(entry))) is None:
+            raise ImportError("it is not a directory of the program")
+        return _Finder(self, directory)
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Find a module that the program has imported. The host's own is used only if it has the same source."""
+        if name not in self.index.imported:
+            return None
+        others = (finder for finder in sys.meta_path if not isinstance(finder, Code | _LateModules))
+        own = next(filter(None, (finder.find_spec(name, None) for finder in others)), None)
+        if own is not None and own.has_location and self._may_stand_in(name, own):
+            return own
+        sent = _Finder(self, self.index.imported[name][0]).find_spec(name)
+        is_namespace = own is not None and not own.has_location and (sent is None or not sent.has_location)
+        return own if is_namespace else sent
+
+    def _may_stand_in(self, name: str, spec: ModuleSpec) -> bool:
+        origin = str(spec.origin)
+        if isinstance(spec.loader, _Loader) or origin.startswith(self._cache + os.sep):
+            return True  # a runtime environment has provided it
+        if shared.contains(origin) and not is_installed(origin):
+            return True
+        base, names = self.index.imported[name]
+        own_base = os.path.dirname(os.path.dirname(origin) if spec.submodule_search_locations else origin)
+        sent_base = self.unpacked + base
+        walked = (os.path.join(folder, file) for folder, _, files in os.walk(f"{sent_base}/{name}") for file in files)
+        unimported = [os.path.relpath(path, sent_base) for path in walked if path.endswith(".py")]
+        names = [*names, *(file for file in unimported if os.path.exists(os.path.join(own_base, file)))]
+        return all(_read(os.path.join(own_base, file)) == _read(os.path.join(sent_base, file)) for file in names)
+
+
+class _Finder:
+    """Finds the modules in one of the program's directories."""
+
+    def __init__(self, code: Code, directory: str) -> None:
+        self._code, self._directory = code, directory
+        self.path = shared.locate(directory)
+        self._archived = code.unpacked + directory
+        self._unsent = code.index.directories.get(directory, {})
+
+    def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
+        last = name.rpartition(".")[2]
+        if os.path.isfile(f"{self._archived}/{last}/__init__.py"):
+            return self._archived_spec(name, f"{last}/__init__.py", [os.path.join(self.path, last)])
+        if (unsent := self._unsent.get(last)) and (spec := self._find_unsent(name, Unsent(*unsent))):
+            return spec
+        if os.path.isfile(f"{self._archived}/{last}.py"):
+            return self._archived_spec(name, f"{last}.py", None)
+        return _namespace_spec(name, self.path) if self._unsent.get(last, ()) is None else None
+
+    def _archived_spec(self, name: str, file: str, locations: list[str] | None) -> ModuleSpec | None:
+        loader = _Loader(name, os.path.join(self.path, file), os.path.join(self._archived, file))
+        return importlib.util.spec_from_file_location(
+            name, loader.path, loader=loader, submodule_search_locations=locations
+        )
+
+    def _find_unsent(self, name: str, unsent: Unsent) -> ModuleSpec | None:
+        if shared.contains(self.path):
+            return _find_file(name, self.path)
+        spec = _find_file(name, self.path) if self._code.is_trusted(self.path) else None
+        if not unsent.is_source:
+            return spec
+        if spec and ((status := os.stat(str(spec.origin))).st_size, status.st_mtime_ns) == unsent[1:]:
+            return spec
+        raise RuntimeEnvError(  # not an ImportError, which a program may take for a missing option
+            f"the module {name} was not sent to the host {os.uname().nodename}, because {self._directory} is not "
+            "shared. Import it in the program before the first call, or move it to a shared directory"
+        )
+
+    def iter_modules(self, prefix: str = "") -> Iterator[tuple[str, bool]]:
+        """For `pkgutil`, which gets the current modules of a shared directory."""
+        import pkgutil
+
+        finder = FileFinder(self.path if shared.contains(self.path) else self._archived)
+        return pkgutil.iter_importer_modules(finder, prefix)  # type: ignore[attr-defined,no-any-return]
+
+
+class _Loader(SourceFileLoader):
+    """Loads a module from the archive, under the path of its original."""
+
+    def __init__(self, name: str, path: str, archived: str) -> None:
+        super().__init__(name, path)
+        self._archived = archived
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        _remember_source(self.path, self._archived)
+        code = SourceFileLoader(fullname, self._archived).get_code(fullname)
+        return code and _with_path(code, self.path)
+
+    def get_data(self, path: str) -> bytes:
+        return super().get_data(self._archived if path == self.path else path)
+
+
+class _LateModules:
+    """The last finder of `sys.meta_path`, for modules that were created in a shared directory after the archive.
+
+    Every optional import of a library gets here. So the search is in a thread, which an unreachable machine may block.
+    """
+
+    def __init__(self) -> None:
+        self._search: threading.Thread | None = None
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        finders = map(sys.path_importer_cache.get, sys.path if path is None else path)
+        directories = [
+            finder.path for finder in finders if isinstance(finder, _Finder) and shared.contains(finder.path)
+        ]
+        if not directories or (self._search is not None and self._search.is_alive()):
+            return None
+        found: list[ModuleSpec] = []
+
+        def search() -> None:
+            folders = (folder for folder in directories if os.path.isdir(f"{folder}/{name.rpartition('.')[2]}"))
+            found.extend(filter(None, (_find_file(name, folder) for folder in directories)))
+            found.extend(_namespace_spec(name, folder) for folder in folders)
+
+        self._search = threading.Thread(target=search, name="zmesh-import", daemon=True)
+        with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+            self._search.start()
+            self._search.join(LATE_MODULE_S)
+        return next(iter(found), None)
+
+
+def is_sent(module: ModuleType) -> bool:
+    """Return whether a module was imported from the archive."""
+    return isinstance(getattr(module, "__loader__", None), _Loader)
+
+
+def _find_file(name: str, directory: str) -> ModuleSpec | None:
+    stem = os.path.join(directory, name.rpartition(".")[2])
+    suffixes = sorted(all_suffixes(), key=lambda suffix: suffix.startswith(".py"))  # extension modules come first
+    paths = (start + suffix for start in (f"{stem}/__init__", stem) for suffix in suffixes)
+    path = next(filter(os.path.isfile, paths), None)
+    return None if path is None else importlib.util.spec_from_file_location(name, path)
+
+
+def _namespace_spec(name: str, directory: str) -> ModuleSpec:
+    spec = ModuleSpec(name, None)
+    spec.submodule_search_locations = [os.path.join(directory, name.rpartition(".")[2])]
+    return spec
+
+
+def _with_path(code: CodeType, path: str) -> CodeType:
+    constants: Any = (_with_path(value, path) if type(value) is CodeType else value for value in code.co_consts)
+    return code.replace(co_filename=path, co_consts=tuple(constants))
+
+
+def _remember_source(path: str, archived: str) -> None:
+    """Let tracebacks, warnings and `inspect` show a file without opening its original."""
+    with contextlib.suppress(SyntaxError, UnicodeError):
+        source = importlib.util.decode_source(_read(archived) or b"")
+        lines = [f"{line}\n" for line in source.removesuffix("\n").split("\n")]
+        linecache.cache[path] = len(source), None, lines, path
+
+
+def _read(path: str) -> bytes | None:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return file.read()
+    return None
