@@ -197,8 +197,8 @@ class JobWorkers:
         """
         self._ending[peer] = message.request
         workers = self._workers_of(peer)
-        for client in (peer, *(worker.peer for worker in workers if worker.state is not SERVING)):
-            self._matchmaking.client_gone(client)  # assign no further workers to this client
+        if self._clients.alive(peer):
+            self._matchmaking.close([peer, *(worker.peer for worker in workers if worker.state is not SERVING)], now)
         self._effects += [Send(worker.peer, Stop(over=True)) for worker in workers]
         self._timers.set(now + TASKS_END_S, lambda then: self._kill_late(peer, actors=False))
         self._timers.set(now + END_S, lambda then: self._kill_late(peer, actors=True))

@@ -12,7 +12,7 @@ death of a client.
 """
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Any, Protocol
 
@@ -119,6 +119,7 @@ class Matchmaking:
         self.fair_shares = FairShares(
             node, limits, self.workers.values(), self.demands.values(), executes=self.executes, match_at=self.match_at
         )
+        self._closed: dict[PeerID, None] = {}  # the live clients that get no more workers; see `close`
         self._match_timer, self._match_s = 0, 0.0
         self._slots = list(range(limits.workers_max - 1, -1, -1))
         self._orders = 0
@@ -139,7 +140,7 @@ class Matchmaking:
         Args:
             lease: The sequence number of the NodeLease if the client is on another node; 0 for a local client.
         """
-        shape, workers = request.shape, request.workers
+        shape, workers = request.shape, 0 if client in self._closed else request.workers
         key = shape_key(shape)
         demand = self.demands.get((client, key))
         if demand is None:
@@ -200,6 +201,17 @@ class Matchmaking:
         for demand in self.own():
             if demand.client == client:
                 demand.workers, demand.suspended_workers, demand.waits_for = demand.suspended_workers, 0, ""
+        self.match(now)
+
+    def close(self, clients: Iterable[PeerID], now: float) -> None:
+        """Give no more workers to the clients of a job that is ending, and cancel their leases.
+
+        Their requests may still arrive, also from other nodes, and a worker that served one would miss its Stop.
+        """
+        self._closed |= dict.fromkeys(clients)
+        for demand in self.demands.values():
+            if demand.client in self._closed:
+                demand.workers = demand.suspended_workers = 0
         self.match(now)
 
     def reserve(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
@@ -344,6 +356,7 @@ class Matchmaking:
 
     def client_gone(self, client: PeerID) -> list[Worker]:
         """Drop a departed client's worker requests. Return its workers, which the caller must kill or detach."""
+        self._closed.pop(client, None)
         for demand in [demand for demand in self.demands.values() if demand.client == client]:
             demand.workers = demand.suspended_workers = demand.leased = demand.pending = 0
             self._forget_empty(demand)
