@@ -44,3 +44,65 @@ def test_each_trial_has_its_own_files(tmp_path, place):
         *("plain plain False", "missing missing True", "stopped stopped False"),
         str(place == "one host"),
     ]
+
+
+RESUMING = """
+import os, signal, socket, zmesh
+from pathlib import Path
+from zmesh import train, tune
+
+def attempt(config):
+    is_first_rank = not train.get_context().get_world_rank()
+    if is_first_rank:
+        with open("log", "a") as log:
+            log.write("started\\n")
+        count = len(Path("log").read_text().split())
+        Path("empty").mkdir(exist_ok=True)
+        Path(f"tool{count}").touch(0o700)
+        Path(f"tool{count - 1}").unlink(missing_ok=True)
+        Path(f"link{count}").symlink_to(os.path.abspath("log"))
+        if count == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if count == 2:
+            raise ValueError
+    train.report({"done": 1})
+
+def show(result):
+    path = Path(result.path)
+    names = sorted(name for name in os.listdir(path) if name.startswith(("tool", "link", "empty")))
+    print(*(path / "link1").read_text().split(), *names, os.access(path / "tool3", os.X_OK), result.error)
+
+show(*tune.Tuner(attempt, run_config=tune.RunConfig(verbose=0, failure_config=tune.FailureConfig(2))).fit())
+scaling = train.ScalingConfig(num_workers=2, placement_strategy="SPREAD", resources_per_worker={"CPU": 0.5})
+retries = train.RunConfig(failure_config=train.FailureConfig(2))
+trainer = train.DataParallelTrainer(attempt, scaling_config=scaling, run_config=retries)
+show(*tune.Tuner(trainer, run_config=tune.RunConfig(verbose=0)).fit())
+
+def interrupted(config):
+    Path("notes").write_text("kept")
+    tune.report({"step": 1}, checkpoint=tune.Checkpoint.from_dict({}))
+    Path("late").write_text("kept")
+    while True:
+        tune.report({"step": 2})
+
+class Interrupt(tune.Callback):
+    def on_trial_result(self, iteration, trials, trial, result):
+        paths.append(trial.local_path)
+        if result["step"] == 1:
+            print(Path(trial.local_path, "notes").read_text())
+        else:
+            raise KeyboardInterrupt
+
+paths = []
+try:
+    tune.Tuner(interrupted, run_config=tune.RunConfig(verbose=0, callbacks=[Interrupt()])).fit()
+except KeyboardInterrupt:
+    print(Path(paths[0], "late").read_text())
+"""
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_trial_keeps_its_files_through_a_crash_a_move_and_an_interrupt(tmp_path, place):
+    line = "started started started empty link1 link2 link3 tool3 True None"
+    assert Project(tmp_path, place).run(RESUMING).stdout.splitlines() == [line, line, "kept", "kept"]
+    assert not list(tmp_path.glob("[ab]/.cache/zmesh/projects/*/[!.]*/*"))

@@ -110,6 +110,13 @@ def may_use_other_hosts() -> bool:
     return not node_info().is_in_process and auto_init().environments.may_use_other_hosts
 
 
+def private_directory(key: str, name: str) -> str:
+    """Return the directory for a key in this host's cache. `zmesh leftovers` lists the files that stay there."""
+    from zmesh._runtime.files import leftovers
+
+    return leftovers.private_directory(key, name)
+
+
 def node_variables() -> dict[str, str]:
     """Return the environment with which this process's node started. A worker's own also has that of its program."""
     variables = _system.initial_environment(node_status()["pid"])

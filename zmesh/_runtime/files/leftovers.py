@@ -7,8 +7,9 @@ import shutil
 from collections.abc import Iterator
 
 from zmesh._options import job_directories
+from zmesh._options.archives import digest_of
 from zmesh._runtime.files.cache import Cache, cache_root
-from zmesh._runtime.files.changes import MAKING, PROJECTS, WORK, Change, Kind, changes, entries, holds_data
+from zmesh._runtime.files.changes import AUTOMATIC, MAKING, PROJECTS, WORK, Change, Kind, changes, entries, holds_data
 from zmesh._runtime.host import rundir
 from zmesh._version import __version__
 from zmesh.exceptions import MeshError
@@ -21,6 +22,12 @@ def all_copies() -> list[str]:
     roots = [glob.escape(cache_root()), f"{glob.escape(cache_root())}/{PROJECTS}"]
     patterns = [f"{root}/{folder}{WORK}*" for root in roots for folder in ("", "unlocked/*.*/")]
     return [path for pattern in patterns for path in glob.glob(pattern) if os.path.isdir(path)]
+
+
+def private_directory(key: str, name: str) -> str:
+    """Return an empty copy without a record, or the one that the key has. It is in use while this process lives."""
+    entry = f"{WORK}{digest_of(os.fsencode(key))}-{name[:40]}{AUTOMATIC}"
+    return Cache(os.path.join(cache_root(), PROJECTS)).get(entry, os.mkdir)
 
 
 def remove_copy(copy: str) -> bool:

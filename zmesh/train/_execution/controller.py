@@ -52,6 +52,7 @@ from zmesh.train._execution.worker_group import (
 from zmesh.train.datasets import Datasets
 from zmesh.train.scaling import ScalingConfig
 from zmesh.tune import reporting
+from zmesh.tune._execution import host_folder
 from zmesh.tune._execution.session import checkpoint_of, metrics_of
 from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
@@ -100,7 +101,8 @@ class TrainController:
         self._placement_group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
         self._trial_directory = ""
-        self._file_holders: list[Any] = []  # in a trial: one rank of each other node
+        self._private_directories: dict[str, tuple[str, str]] = {}  # {node that lacks it: (host name, path there)}
+        self._sent_files: host_folder.Versions = {}  # those with which they have started
         self._order_check = OrderCheck()
         self._calls: dict[ObjectRef[Any], int] = {}  # {pending call: rank}
         self._source_lines: dict[int, str] = {}  # {rank: the source line at which it was last seen busy}
@@ -129,7 +131,6 @@ class TrainController:
                     self._progress.update()
             if self._group.status == WorkerGroupStatus.FINISHED:
                 api.wait([self._ranks[0].close.remote()], timeout=STOP_TIMEOUT_S)
-            self._fetch_trial_files(self._file_holders)
         except BaseException:
             self._progress.hide()
             self._interrupt()
@@ -144,19 +145,20 @@ class TrainController:
             self._trial_directory = trial.own_directory()
             marker = stamps.marker(os.path.join(self._trial_directory, f".work-{os.urandom(8).hex()}"))
             try:
-                api.get([rank.enter_trial.remote(self._trial_directory, marker) for rank in self._ranks])
+                entered = api.get([rank.enter_trial.remote(self._trial_directory, marker) for rank in self._ranks])
             finally:
                 os.unlink(marker[0])
-            by_node = {process.node: rank for process, rank in zip(processes, self._ranks, strict=True)}
-            by_node.pop(get_runtime_context().get_node_id(), None)
-            self._file_holders = list(by_node.values()) if trial.sends_files else []
+            holders = {place: index for index, place in enumerate(entered) if place[1] and trial.sends_files}
+            self._sent_files = {}
+            if holders and (files := host_folder.changes_since(self._trial_directory, self._sent_files)):
+                api.get([self._ranks[index].receive_files.remote(files) for index in holders.values()])
+            self._private_directories = {processes[index].node: entered[index] for index in holders.values()}
 
-    def _fetch_trial_files(self, ranks: list[Any]) -> None:
+    def _fetch_trial_files(self) -> None:
         """Copy what ranks on other hosts have written into the trial's directory."""
-        for call in [rank.trial_files.remote() for rank in ranks]:
-            with suppress(ActorError, ObjectLostError):  # it has died, which the run reports
-                if (files := api.get(call)) is not None:
-                    files.to_directory(self._trial_directory)
+        while self._private_directories:
+            node, (host, path) = self._private_directories.popitem()
+            host_folder.rescue(node, host, {path: self._trial_directory}, self._sent_files)
 
     def _interrupt(self) -> None:
         """Interrupt all ranks and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
@@ -166,15 +168,14 @@ class TrainController:
             while stops and time.monotonic() < deadline:
                 for ref in api.wait(list(stops), timeout=TICK_S)[0]:
                     rank = stops.pop(ref)
-                    if rank in self._file_holders:
-                        self._fetch_trial_files([rank])
                     kill(rank)  # ranks that wait for this one in a collective call get an error
 
     def _stop(self) -> None:
-        """Kill all ranks and release their resources."""
+        """Kill all ranks, release their resources, and fetch their files."""
         if self._placement_group is not None:
             remove_placement_group(self._placement_group)
         self._placement_group, self._ranks, self._calls, self._source_lines = None, [], {}, {}
+        self._fetch_trial_files()
 
     def _start(self) -> None:
         """Reserve resources for all ranks, and start them."""

@@ -6,7 +6,6 @@ import os
 import socket
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -27,7 +26,7 @@ from zmesh.train._execution.placement import ProcessInfo
 from zmesh.train._execution.worker_group import BROADCAST
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
-from zmesh.tune._execution.host_folder import HostFolder, explain_missing_input
+from zmesh.tune._execution import host_folder
 
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
 
@@ -101,8 +100,7 @@ class RankWorker:
         self._arguments = arguments
         self._error: BaseException | None = None
         self._has_started = False
-        self._created_at = time.time()
-        self._trial: tuple[HostFolder, str] | None = None  # with the trial's directory on this host
+        self._trial_directory = ""
         self._test_listener: socket.socket | None = None
 
     def process_info(self) -> ProcessInfo:
@@ -132,22 +130,23 @@ class RankWorker:
         """Describe the first of the ranks' test ports that this host cannot reach, or return ""."""
         return network.first_unreachable(endpoints)
 
-    def enter_trial(self, directory: str, marker: Stamp) -> None:
-        """Change to the directory of a Tune trial. See `HostFolder` for `marker`."""
+    def enter_trial(self, directory: str, marker: Stamp) -> tuple[str, str]:
+        """Change to the directory of a Tune trial. Return this host's name, and the path here if it is a private one.
+
+        See `host_folder.host_path` for `marker`.
+        """
         with contextlib.suppress(FileNotFoundError):  # the directory was deleted
             os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
         sys.path[:] = map(os.path.abspath, sys.path)
-        folder = HostFolder(os.path.dirname(directory), marker)
-        self._trial = _, directory = folder, folder.locate(directory)
-        os.makedirs(directory, exist_ok=True)
-        os.chdir(directory)
+        folder, is_shared = host_folder.host_path(os.path.dirname(directory), marker)
+        self._trial_directory = os.path.join(folder, os.path.basename(directory))
+        os.makedirs(self._trial_directory, exist_ok=True)
+        os.chdir(self._trial_directory)
+        return socket.gethostname(), "" if is_shared else self._trial_directory
 
-    def trial_files(self) -> Checkpoint | None:
-        """Return the files in the trial's directory that only this host has."""
-        if self._trial is None:
-            return None
-        folder, directory = self._trial
-        return folder.files_to_send(directory, self._created_at)
+    def receive_files(self, files: host_folder.Changes) -> None:
+        """Fill the private directory of `enter_trial`."""
+        host_folder.receive(files, self._trial_directory)
 
     def begin(
         self,
@@ -189,8 +188,8 @@ class RankWorker:
             event = EventKind.RETURNED, value if session.rank_info.rank == 0 else None
         except BaseException as error:  # raised again by the method `error`
             self._error = error
-            if self._trial is not None:
-                explain_missing_input(error)
+            if self._trial_directory:
+                host_folder.explain_missing_input(error)
             event = EventKind.RETURNED if is_clean_exit(error) else EventKind.RAISED, None
         leave_session(session)
         session.events.put(event)

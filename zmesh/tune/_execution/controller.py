@@ -31,7 +31,7 @@ from zmesh.exceptions import (
     TaskUnschedulableError,
 )
 from zmesh.remote_function import remote
-from zmesh.tune._execution import resources
+from zmesh.tune._execution import host_folder, resources
 from zmesh.tune._execution.session import (
     IDLE,
     PAUSED,
@@ -79,8 +79,11 @@ class SlotState:
         needs: The resources that it reserves, if they depend on the config.
         node: The ID of its node, once it has started.
         process: The pid, hostname and IP address of its process, or None until it has started.
+        folder: The experiment directory on its host.
+        is_shared: Whether that is the controller's own.
         trials: {ID: trial} for the assigned trials that have not finished, in order.
         start_checkpoints: The checkpoints that those trials resume from, referenced here so that they stay readable.
+        earlier_files: Likewise, the files that they start with, by their IDs.
         batch_size: The number of trials to assign next.
         worked_s: Total run time of the batch's finished trials. On a busy host this is far less than the elapsed time.
         decision: The decision sent for the running trial, which may report once more before it receives the decision.
@@ -91,8 +94,11 @@ class SlotState:
     needs: dict[str, float] = field(default_factory=dict)
     node: str = ""
     process: dict[str, Any] | None = None
+    folder: str = ""
+    is_shared: bool = True
     trials: dict[str, Trial] = field(default_factory=dict)
     start_checkpoints: list[Checkpoint | None] = field(default_factory=list)
+    earlier_files: dict[str, host_folder.Changes | None] = field(default_factory=dict)
     batch_size: int = 1
     worked_s: float = 0.0
     decision: str = TrialScheduler.CONTINUE
@@ -134,7 +140,7 @@ class TuneController:
     ) -> None:
         self._study, self._trainable = study, trainable
         self._budget_s, self._total, self._db = budget_s, study.rules.total, db
-        self._callbacks, self._progress = callbacks, progress
+        self._callbacks, self._progress, self._sends_files = callbacks, progress, sends_files
         # {resource: amount} per trial; empty if it depends on the config
         self._needs = trainable.needs or resources.amounts(trainable.resources)
         self._resources_vary = callable(trainable.resources)
@@ -253,6 +259,26 @@ class TuneController:
         if stops:
             with suppress(KeyboardInterrupt):
                 api.wait(stops, num_returns=len(stops), timeout=CLEANUP_TIMEOUT_S)
+                for slot in self._calls.values():
+                    if self._has_files_elsewhere(slot):
+                        kill(slot.actor)
+                        self._rescue_files(slot)
+
+    def _has_files_elsewhere(self, slot: SlotState) -> bool:
+        return self._sends_files and not slot.is_shared
+
+    def _rescue_files(self, slot: SlotState) -> None:
+        """Fetch what the trials of a dead slot have written since it last replied."""
+        directories = {os.path.join(slot.folder, trial.folder): trial.local_path for trial in slot.trials.values()}
+        host_folder.rescue(slot.node, (slot.process or {})["hostname"], directories)
+
+    def _receive_files(self, slot: SlotState, events: list[Event], files: dict[str, host_folder.Changes]) -> None:
+        """Write the files of a reply, and let the host delete those of the trials that have ended."""
+        for trial_id, changes in files.items():
+            host_folder.apply(changes, slot.trials[trial_id].local_path)
+        ended = [slot.trials[trial_id] for trial_id, _, outcome in events if outcome and trial_id in files]
+        if ended:
+            api.get(slot.actor.discard.remote([os.path.join(slot.folder, trial.folder) for trial in ended]))
 
     def _add_slots(self) -> None:
         """Start as many actors as fit, but no more than there are trials to run."""
@@ -364,9 +390,12 @@ class TuneController:
             self._send_trials(slot, trials)
 
     def _send_trials(self, slot: SlotState, trials: list[Trial]) -> None:
+        earlier_files = {}
         for trial in trials:
             trial.where = slot.process or {}
             trial.local_path = os.path.join(self._db.folder, trial.folder)
+            if self._has_files_elsewhere(slot):
+                earlier_files[trial.trial_id] = host_folder.changes_since(trial.local_path, {})
             self._notify("on_trial_start", trial)
             if trial.checkpoint is not None:
                 self._notify("on_trial_restore", trial)
@@ -379,16 +408,19 @@ class TuneController:
         if self._deadline == inf:
             self._deadline = time.monotonic() + self._budget_s
         is_local = self._replicas == 1 and (slot.process or {}).get("hostname") == socket.gethostname()
-        requests = [tuple(self._request_for(trial, is_local=is_local)) for trial in trials]
+        requests = [
+            tuple(self._request_for(trial, earlier_files.get(trial.trial_id), is_local=is_local)) for trial in trials
+        ]
+        slot.earlier_files = earlier_files
         self._calls[slot.actor.run_trials.remote(requests, self._deadline - time.monotonic())] = slot
 
-    def _request_for(self, trial: Trial, *, is_local: bool) -> TrialRequest:
+    def _request_for(self, trial: Trial, files: host_folder.Changes | None, *, is_local: bool) -> TrialRequest:
         until = self._study.next_decision_at(trial)
         checkpoint = trial.checkpoint
         if checkpoint is not None and not (checkpoint.is_lent and is_local):
             checkpoint = checkpoint.shared(self._replicas)
         return TrialRequest(
-            trial.trial_id, trial.name, trial.config, trial.local_path, until, *trial.reached, checkpoint
+            trial.trial_id, trial.name, trial.config, trial.local_path, until, *trial.reached, checkpoint, files
         )
 
     def _poll(self) -> None:
@@ -409,8 +441,7 @@ class TuneController:
             reply = api.get(ref)
             if slot.process is not None:
                 events, state, files = reply
-                for trial_id, snapshot in files.items():
-                    snapshot.to_directory(slot.trials[trial_id].local_path)
+                self._receive_files(slot, events, files)
         except Exception as error:  # includes a report that cannot be pickled, after which the slot is replaced
             slot.kill()
             if slot.process is None and not isinstance(error, ActorError):
@@ -424,7 +455,7 @@ class TuneController:
         if slot.process is not None:
             self._handle_events(slot, events, state)
             return
-        node, process = reply
+        node, process, slot.folder, slot.is_shared = reply
         if node not in self._addresses:
             self._refresh_nodes()
         slot.node, slot.process = node, process | {"node_ip": self._addresses.get(node, "")}
@@ -595,6 +626,8 @@ class TuneController:
         if running is None and trials and not is_host_lost:
             running = slot.trials.get(self._fetch_last_trial(slot))
         self._can_batch = self._can_batch and running is not None
+        if self._has_files_elsewhere(slot) and slot.node in cluster.python_versions():
+            self._rescue_files(slot)
         slot.trials = {}
         for trial in trials:
             if self._study.closing:
@@ -614,7 +647,7 @@ class TuneController:
         """Ask a dead slot's host for the ID of the last trial that it started. Return "" if there is no reply."""
         on_its_node = NodeAffinitySchedulingStrategy(slot.node, soft=False)
         read = remote(last_started_trial).options(num_cpus=0, max_retries=0, scheduling_strategy=on_its_node)
-        ref = read.remote(self._db.folder, slot.process or {})
+        ref = read.remote(slot.folder, slot.process or {})
         try:
             return api.get(ref, timeout=HOST_REPLY_TIMEOUT_S)
         except MeshError:

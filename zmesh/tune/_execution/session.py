@@ -20,6 +20,7 @@ from zmesh._runs.checkpoints import Checkpoint, folder_name
 from zmesh._runs.metrics import MISSING, PLAIN, keys, lookup, plain
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import ArgumentError, StoreFullError
+from zmesh.tune._execution.host_folder import Changes
 from zmesh.tune.reporting import TrialStopped
 
 # The states that a trial's thread signals to its slot; see `Slot.advance`.
@@ -83,6 +84,7 @@ class TrialRequest(NamedTuple):
         until: The iteration at which the trial waits for a decision, or inf if it never waits.
         iteration, seconds: The progress already made, if the trial resumes from a checkpoint.
         checkpoint: The checkpoint to resume from.
+        files: Those in its directory, if it has run before and the slot's host does not see that.
     """
 
     trial_id: str
@@ -93,6 +95,7 @@ class TrialRequest(NamedTuple):
     iteration: int = 0
     seconds: float = 0.0
     checkpoint: Checkpoint | None = None
+    files: Changes | None = None
 
 
 @dataclass(slots=True)

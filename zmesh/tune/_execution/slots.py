@@ -15,13 +15,14 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._base.stamps import Stamp
-from zmesh._runs.checkpoints import LENT_DIR, Checkpoint
+from zmesh._runs.checkpoints import LENT_DIR
 from zmesh._runs.interrupt import has_deferred_interrupt, interrupt, is_clean_exit
 from zmesh._runs.settings import CheckpointConfig
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import MeshError, TuneError
 from zmesh.runtime_context import get_runtime_context
-from zmesh.tune._execution.host_folder import HostFolder, explain_missing_input
+from zmesh.tune._execution import host_folder
+from zmesh.tune._execution.host_folder import Changes, Versions, explain_missing_input
 from zmesh.tune._execution.invocation import run_function
 from zmesh.tune._execution.log_files import LogFiles
 from zmesh.tune._execution.session import (
@@ -33,6 +34,7 @@ from zmesh.tune._execution.session import (
     Row,
     TrialRequest,
     TrialSession,
+    checkpoint_of,
 )
 from zmesh.tune.reporting import TrialStopped, set_session
 
@@ -44,7 +46,7 @@ TRIAL_THREAD_NAME = "trial"  # the name of the thread that runs trials
 ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
 
 Event = tuple[str, list[Row], str | None]  # (trial ID, its new reports, its outcome or None if it is still running)
-Reply = tuple[list[Event], str, dict[str, Checkpoint]]  # see `Slot.advance`
+Reply = tuple[list[Event], str, dict[str, Changes]]  # see `Slot.advance`
 
 
 class Slot:
@@ -58,7 +60,7 @@ class Slot:
         log_files: The file names for `LogFiles`, or ().
         checkpoint_config: Which checkpoints the experiment retains. None retains all.
         keep_cwd: Run trials in the driver's working directory instead of their own directories.
-        marker: See `HostFolder`.
+        marker: See `host_folder.host_path`.
         replicas: The number of hosts that hold a copy of each checkpoint.
 
     Attributes:
@@ -86,12 +88,13 @@ class Slot:
         self._host = socket.gethostname()
         self._has_own_process = driver != (self._host, os.getpid())
         self._changes_directory = self._has_own_process and not keep_cwd
-        self._folder = HostFolder(folder, marker)
-        self._scratch = os.path.join(self._folder.path, f".work-{self._host}-{os.getpid()}")
+        self._folder, self._is_shared = host_folder.host_path(folder, marker)
+        self._driver_folder = folder
+        self._scratch = os.path.join(self._folder, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
         self._checkpoint_config, self._replicas = checkpoint_config or CheckpointConfig(), replicas
-        may_lend = replicas == 1 and driver[0] == self._host and self._folder.is_shared
-        self._lend_dir = os.path.join(folder, LENT_DIR) if may_lend else ""
+        may_lend = replicas == 1 and driver[0] == self._host and self._is_shared
+        self._lend_dir = os.path.join(self._folder, LENT_DIR) if may_lend else ""
         self._marker_fd: int | None = None  # descriptor of the file that names the running trial of a batch
         if self._has_own_process:  # imports must still work after a trial changes the working directory
             sys.path[:] = [os.path.abspath(path) for path in sys.path]
@@ -100,15 +103,21 @@ class Slot:
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
-        self._files: dict[str, Checkpoint] = {}  # {ID of a trial in `_ended`: the files that the driver lacks}
+        self._files: dict[str, Changes] = {}  # {ID of a trial: the files that the next reply carries}
+        self._sent: Versions = {}  # the files of the running trial that the driver has
         self._errors: dict[str, BaseException] = {}
         self._collect_at = inf  # when garbage is collected, by time.monotonic()
         self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
         self._deadline = 0.0  # the end of the time budget, by time.time(); no trial starts after it
 
-    def process_info(self) -> tuple[str, dict[str, Any]]:
-        """Return the node ID, and the process details that are added to each result."""
-        return get_runtime_context().get_node_id(), {"pid": os.getpid(), "hostname": self._host}
+    def process_info(self) -> tuple[str, dict[str, Any], str, bool]:
+        """Return the node ID, the process details that are added to each result, and the result of `host_path`."""
+        process = {"pid": os.getpid(), "hostname": self._host}
+        return get_runtime_context().get_node_id(), process, self._folder, self._is_shared
+
+    def discard(self, directories: list[str]) -> None:
+        """See `host_folder.discard`."""
+        host_folder.discard(directories)
 
     def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> Reply:
         """Start running trials in sequence, and return as `advance` does. The slot must be idle.
@@ -135,7 +144,7 @@ class Slot:
         Returns:
             (events, state, files). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
             REPORTED if a trial is running, and RETIRED if this process must not run further trials. `files` has
-            those of the trials that have ended, by their IDs.
+            the changes of the trials that have ended or saved a checkpoint, by their IDs.
         """
         if decided:
             self._apply_decision(decided, until)
@@ -144,6 +153,8 @@ class Slot:
             self._collect_at = inf
             gc.collect()  # actor handles in reference cycles would keep the actors of finished trials alive
         if state == UNSTOPPABLE and self._trial is not None:
+            with suppress(OSError, MeshError):  # `zmesh leftovers` lists them
+                self._files |= self._changed_files(self._trial.request)
             self._ended.append((self._trial, ENDED if self._trial.is_done else STOPPED))
             self._trial, state = None, RETIRED
         events: list[Event] = []
@@ -155,7 +166,17 @@ class Slot:
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
             events.append((running.request.trial_id, rows, None))
         ended = (trial_id for trial_id, _, outcome in events if outcome is not None)
-        return events, state, {trial_id: self._files.pop(trial_id) for trial_id in ended if trial_id in self._files}
+        files = {trial_id: self._files.pop(trial_id) for trial_id in ended if trial_id in self._files}
+        if running is not None and state == PAUSED and running.last is not None and checkpoint_of(running.last):
+            with suppress(OSError, MeshError):  # they are sent later
+                files |= self._changed_files(running.request)
+        return events, state, files
+
+    def _changed_files(self, request: TrialRequest) -> dict[str, Changes]:
+        if self._is_shared or not self.sends_files:
+            return {}
+        changes = host_folder.changes_since(request.directory, self._sent)
+        return {} if changes is None else {request.trial_id: changes}
 
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial
@@ -204,8 +225,9 @@ class Slot:
             for request in map(TrialRequest._make, trials):
                 if time.time() >= self._deadline:
                     break
-                if not self._folder.is_shared:
-                    request = request._replace(directory=self._folder.locate(request.directory))
+                if self._folder != self._driver_folder:
+                    directory = self._folder + request.directory.removeprefix(self._driver_folder)
+                    request = request._replace(directory=directory)
                 if self._marker_fd is not None:
                     os.pwrite(self._marker_fd, f"{request.trial_id}\n".encode(), 0)  # survives a crash of this process
                 self._trial = trial = TrialSession(
@@ -220,8 +242,9 @@ class Slot:
                     self.sends_files,
                 )
                 set_session(trial)
-                outcome, began_at = ENDED, time.time()
+                outcome, self._sent = ENDED, {}
                 try:
+                    self._sent = host_folder.receive(request.files, request.directory)
                     if self._changes_directory:
                         trial.enter_directory(self._scratch)
                     with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
@@ -237,7 +260,7 @@ class Slot:
                         outcome = FAILED
                 set_session(None)
                 trial.leave_directory()
-                if self.sends_files and not self._collect_files(request, began_at):
+                if not self._collect_files(request):
                     outcome = FAILED
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, outcome))
@@ -245,11 +268,10 @@ class Slot:
         with suppress(TrialStopped):  # or as this call returns
             self._signals.put(IDLE)
 
-    def _collect_files(self, request: TrialRequest, began_at: float) -> bool:
+    def _collect_files(self, request: TrialRequest) -> bool:
         """Prepare the files of a trial for the driver. If that fails, record the error and return False."""
         try:
-            if (files := self._folder.files_to_send(request.directory, began_at)) is not None:
-                self._files[request.trial_id] = files
+            self._files |= self._changed_files(request)
         except (OSError, MeshError) as error:
             error.add_note(f"zmesh.tune: the trial's files are in {request.directory} on the host {self._host}")
             self._errors.setdefault(request.trial_id, error)
@@ -281,11 +303,11 @@ def last_started_trial(folder: str, where: dict[str, Any]) -> str:
     """Return the ID of the last trial that a process ran, or "" if this host has no record of it.
 
     Args:
-        folder: The experiment directory.
+        folder: The experiment directory on its host.
         where: The process details returned by `Slot.process_info`.
     """
     try:
-        with open(os.path.join(HostFolder(folder).path, f".work-{where['hostname']}-{where['pid']}.mark")) as file:
+        with open(os.path.join(folder, f".work-{where['hostname']}-{where['pid']}.mark")) as file:
             return file.readline().rstrip("\n")
     except OSError:
         return ""
