@@ -3,7 +3,6 @@
 import os
 import shutil
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -41,11 +40,15 @@ class Project:
         for file, text in {"main.py": MAIN, "input.txt": "1", "notes.txt": "mine"}.items():
             (self.here / file).write_text(text)
 
-    def zmesh(self, *words, status=0, **variables):
+    def run(self, *words, status=0, **variables):
         done = self.hosts.run(
             LAPTOP, [ZMESH, *words], cwd=self.path, env={"ZMESH_NODE": self.hosts.address(HOST)} | variables
         )
         assert done.returncode == status, done.stdout + done.stderr
+        return done
+
+    def zmesh(self, *words, status=0, **variables):
+        done = self.run(*words, status=status, **variables)
         return (done.stderr if status else done.stdout).strip()
 
     def finish(self, *words):
@@ -59,7 +62,6 @@ class Project:
 
 def test_run_returns_the_files_of_the_job_and_its_tasks_each_time(cluster):
     project = Project(cluster, "twice")
-    project.there.mkdir()  # as `zmesh map` leaves it
     project.zmesh("run", "--", "python", "main.py")
     assert project.texts() == ["1", "mine+job"]
     (project.here / "input.txt").write_text("2")
@@ -67,72 +69,78 @@ def test_run_returns_the_files_of_the_job_and_its_tasks_each_time(cluster):
     assert project.texts() == ["2", "mine+job+job"]
 
 
-def test_a_job_shares_its_copy_in_place_of_the_laptops_directory(cluster):
-    project = Project(cluster, "shared")
-    project.zmesh("run", "--", '[ "$ZMESH_SHARE" = "$PWD" ] && python main.py', ZMESH_SHARE=f"~root/..{project.path}")
-    assert project.texts() == ["1", "mine+job"]
+def test_a_job_has_all_its_directories_at_their_paths(cluster):
+    project = Project(cluster, "paths")
+    (data := project.here.parent / "data").mkdir()
+    (data / "large").write_bytes(os.urandom(70 << 20))
+    for name, text in {".gitignore": "input.txt", ".env": "secret", "../data/.env": "named"}.items():
+        (project.here / name).write_text(text)
+    os.utime(project.here / "input.txt", (1000, 1000))
+    (project.here / "link").symlink_to("/tmp/data/large")
+    command = "pwd; stat -Lc %s link; stat -c %Y input.txt; cat .env ../data/.env; wc -c <link >/tmp/data/size; rm link"
+    done = project.run("run", "--share", "../data", "--", command)
+    assert done.stdout.split() == [project.path, str(70 << 20), "1000", "named"]
+    assert "zmesh: uploading, 70 MiB" in done.stderr
+    assert ((data / "size").read_text(), (project.here / "link").is_symlink()) == (f"{70 << 20}\n", False)
+    assert not project.there.exists()
+
+    with (data / "large").open("r+b") as file:
+        file.write(b"new")
+    done = project.run("run", "--", "head -c 3 /tmp/data/large", ZMESH_SHARE="/tmp/data")
+    assert (done.stdout, "zmesh: uploading, 4 MiB" in done.stderr) == ("new", True)
 
 
-@pytest.mark.expects_warnings("jobs.omitted_files")
-def test_a_job_runs_in_the_directory_of_a_host_that_has_it(cluster):
+def test_a_hosts_own_directory_at_the_same_path_is_neither_used_nor_changed(cluster):
     project = Project(cluster, "both")
     shutil.copytree(project.here, project.there)
-    (project.here / "new.py").touch()
-    project.zmesh("run", "--", "cp main.py new.py.tmp && mv new.py.tmp new.py && python new.py")
-    assert [(side / "notes.txt").read_text() for side in (project.here, project.there)] == ["mine", "mine+job"]
     (project.here / "input.txt").write_text("2")
-    os.utime(project.there / "new.py", (0, 0))
-    assert "lacks your version of input.txt, new.py, and" in project.zmesh("run", "--", "false", status=1)
+    project.zmesh("run", "--", "python", "main.py")
+    assert (project.texts(), (project.there / "notes.txt").read_text()) == (["2", "mine+job"], "mine")
 
 
-def test_absolute_paths_in_the_command_lead_into_the_copy(cluster):
-    project = Project(cluster, "absolute")
-    project.zmesh("run", "--", "python", f"{project.path}/main.py")
-    command = f"echo {project.path}2 host:{project.path} | cat - '{project.path}/input.txt' >{project.path}/out"
-    project.zmesh("run", "--", command)
-    assert project.texts() == ["1", "mine+job"]
-    assert (project.here / "out").read_text() == f"{project.path}2 host:{project.path}\n1"
+def test_a_host_that_has_the_very_directory_uses_it(cluster):
+    project = Project(cluster, "member")
+    shutil.copytree(project.here, project.there)
+    submit = [ZMESH, "job", "submit", "--", "echo here >>notes.txt"]
+    job = cluster.hosts.run(HOST, submit, cwd=project.path).stdout.strip()
+    project.zmesh("job", "wait", job)
+    assert (project.there / "notes.txt").read_text() == "minehere\n"
+    assert "has your very directories" in project.zmesh("job", "fetch", job, status=1)
 
 
-def test_an_upload_names_the_inputs_that_gitignore_excludes(cluster):
-    project = Project(cluster, "ignored")
-    (project.here / ".gitignore").write_text("input.txt\nresults\n")
-    assert "and input.txt, which .gitignore" in project.zmesh("run", "--", "cat input.txt", status=1)
-    (project.here / ".zmeshignore").write_text("notes.txt")
-    assert ".gitignore" not in project.zmesh("run", "--", "cat input.txt && cat notes.txt; exit 3", status=3)
+def test_a_job_from_a_directory_that_is_never_shared_starts_in_an_empty_one(cluster):
+    project = Project(cluster, "public")
+    project.here.chmod(0o777)
+    assert project.zmesh("run", "--", "ls; echo new >new") == ""
+    assert (project.here / "new").read_text() == "new\n"
+    assert "which is never shared" in project.zmesh("run", "--", "cat input.txt", status=1)
+    assert project.zmesh("run", "--working-dir", ".", "--", "cat input.txt") == "1"
 
 
-@pytest.mark.parametrize("options", [(), ("--working-dir", ".")])
-def test_a_copy_has_the_times_and_links_of_the_original(cluster, options):
-    project = Project(cluster, f"times{len(options)}")
-    os.utime(project.here / "input.txt", (1000, 1000))
-    (project.here / "link").symlink_to("input.txt")
-    output = project.zmesh("run", *options, "--", "stat -c %Y input.txt && readlink link && [ ! -e .zmesh-layout ]")
-    assert output.split() == ["1000", "input.txt"]
+def test_files_that_fit_on_no_host_are_refused_before_they_are_read(cluster):
+    project = Project(cluster, "huge")
+    with (project.here / "sparse").open("wb") as file:
+        file.truncate(2 * shutil.disk_usage(project.here).total)
+    error = project.zmesh("run", "--", "true", status=2)
+    assert ("do not fit on any host" in error, "/tmp/huge/sparse" in error, "reading" in error) == (True, True, False)
 
 
-@pytest.mark.expects_warnings("files.conflict", "files.left_on_host")
-def test_run_fails_without_its_files_unless_they_never_return(cluster):
-    project = Project(cluster, "incomplete")
-    project.zmesh("run", "--", "mkdir .git; touch .git/HEAD")
-    (project.here / ".mine").write_text("mine")
-    (project.here / ".zmeshignore").write_text(".mine")
-    assert "zmesh job fetch job-" in project.zmesh("run", "--", "echo job > .mine", status=1)
-    project.zmesh("run", "--working-dir", ".", "--", "echo job > .mine")
+def test_all_files_go_into_a_new_folder_if_one_has_changed_here(cluster):
+    project = Project(cluster, "rivals")
+    first, second = (project.finish("--", f"echo {n} >model; echo {n} >log{n}; rm input.txt") for n in "12")
+    project.zmesh("job", "fetch", first)
+    assert f"is in {project.path}/{second}" in project.zmesh("job", "fetch", second, status=1)
+    assert [(project.here / name).read_text() for name in ("model", f"{second}/model")] == ["1\n", "2\n"]
+    assert [(project.here / name).exists() for name in ("log2", f"{second}/log2")] == [False, True]
+    (project.here / ".zmeshignore").write_text("model")
+    assert "none of your files was changed" in project.zmesh("run", "--", "echo 3 >model", status=1)
+
+
+def test_an_interrupted_run_names_the_command_that_fetches(cluster):
+    project = Project(cluster, "interrupted")
     command = ["sh", "-c", f"{ZMESH} run -- 'while echo; do sleep 0.1; done' | true"]
     done = cluster.hosts.run(LAPTOP, command, cwd=project.path, env={"ZMESH_NODE": cluster.hosts.address(HOST)})
     assert "zmesh job fetch job-" in done.stderr
-
-
-@pytest.mark.expects_warnings("files.conflict")
-def test_an_unsent_output_is_replaced_only_by_a_later_job(cluster):
-    project = Project(cluster, "nights")
-    (project.here / ".zmeshignore").write_text("model")
-    rival = project.finish("--", "echo rival > model")
-    for night in "12":
-        project.zmesh("run", "--working-dir", ".", "--", f"[ ! -e model ] && echo {night} > model")
-    project.zmesh("job", "fetch", rival, status=1)
-    assert (project.here / "model").read_text() == "2\n"
 
 
 def test_a_copy_outlasts_a_fetch_into_another_directory_but_not_its_job(cluster):
@@ -156,7 +164,6 @@ def test_an_interrupted_attempt_is_fetched_after_the_last(cluster):
     assert (project.here / "first").exists()
 
 
-@pytest.mark.expects_warnings("files.conflict")
 def test_files_are_fetched_after_a_reboot_and_never_replace_an_edit(cluster):
     project = Project(cluster, "later")
     job = project.zmesh("job", "submit", "--", "python", "main.py")
@@ -169,45 +176,26 @@ def test_files_are_fetched_after_a_reboot_and_never_replace_an_edit(cluster):
         shutil.rmtree(path)
     cluster.up(HOST)
     project.zmesh("job", "fetch", job, status=1)
-    assert project.texts() == ["1", "edited"]
-    assert [path.read_text() for path in Path(cluster.hosts.home(LAPTOP)).rglob(".zmesh-returned/*/*/notes.txt")] == [
-        "mine+job"
-    ]
+    assert (project.here / "notes.txt").read_text() == "edited"
+    assert [(project.here / job / name).read_text() for name in ("results/task.txt", "notes.txt")] == ["1", "mine+job"]
     assert "fetched already" in project.zmesh("job", "fetch", job, status=1)
 
 
-def test_the_program_of_a_job_fetches_beyond_the_total_limit(cluster):
-    project = Project(cluster, "large")
-    (project.here / "main.py").write_text(
-        f"import zmesh._runtime.files.returning.downloads as d; d.TOTAL_BYTES_MAX = 0{MAIN}"
-    )
-    variables = {"ZMESH_NODE": cluster.hosts.address(HOST), "ZMESH_JOB": "job"}
-    cluster.hosts.run(LAPTOP, [sys.executable, "main.py"], cwd=project.path, env=variables).check_returncode()
-    assert project.texts() == ["1", "mine+job"]
-
-
-@pytest.mark.expects_warnings("files.left_on_host")
 def test_a_host_counts_as_busy_until_the_files_that_can_return_are_fetched():
     with Cluster(2) as cluster:
         cluster.up(HOST)
         project = Project(cluster, "kept")
-        job = project.finish("--", "mkdir .venv; touch .venv/package result")
+        job = project.finish("--", "touch result")
         time.sleep(3 * CHECK_INTERVAL_S)
         assert cluster.status(HOST)["members"][0]["busy"]
         project.zmesh("job", "fetch", job)
         until(lambda: not cluster.status(HOST)["members"][0]["busy"])
 
 
-def test_an_equal_directory_on_the_host_causes_no_warning(cluster):
-    project = Project(cluster, "equal")
-    shutil.copytree(project.here, project.there)
-    assert "lacks" not in project.zmesh("run", "--", "false", status=1)
-
-
 STUCK = """
 import pathlib, time, zmesh
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-write = zmesh.remote(num_cpus=0)(lambda name: pathlib.Path(name).write_text("x"))
+write = zmesh.remote(num_cpus=0)(lambda name: pathlib.Path(name).write_text(open("/tmp/stuck/input.txt").read()))
 for i, node in enumerate(zmesh.nodes()):
     there = NodeAffinitySchedulingStrategy(node["NodeID"], False)
     zmesh.get(write.options(scheduling_strategy=there).remote(f"out{i}"))
@@ -232,28 +220,18 @@ def test_a_stopped_job_returns_what_its_tasks_wrote_on_other_hosts():
             assert sorted(path.name for path in (project.here / folder).glob("out*")) == ["out0", "out1"]
 
 
-@pytest.mark.parametrize("has_crashed", [False, True])
-def test_a_second_fetch_gets_the_files_of_a_host_that_was_down(has_crashed):
+def test_a_job_restarts_with_its_files_after_all_hosts_that_got_them_are_gone():
     with Cluster(3) as cluster:
         cluster.up(HOST)
-        project = Project(cluster, "down")
-        (project.here / "stuck.py").write_text(STUCK)
-        job = project.zmesh("job", "submit", "--", "echo; until [ -e /tmp/go ]; do sleep 0.1; done; python stuck.py")
-        until(lambda: "running" in project.zmesh("job", "list").lower())
+        project = Project(cluster, "moved")
+        command = "echo started; until [ -e /tmp/go ]; do sleep 0.1; done; cp input.txt out"
+        job = project.zmesh("job", "submit", "--restarts", "1", "--", command)
+        until(lambda: "started" in project.zmesh("job", "logs", job))
         cluster.up(2, HOST)
-        cluster.await_members(HOST, 2)
-        (project.there.parent / "go").touch()
-        until(lambda: "ready" in project.zmesh("job", "logs", job))
-        project.zmesh("job", "stop", job)
-        if has_crashed:
-            os.kill(cluster.pid(2), signal.SIGKILL)
-            cluster.await_members(HOST, 1)
-            assert "fetch again later" in project.zmesh("job", "fetch", job, status=1)
-        else:
-            cluster.hosts.run(2, [ZMESH, "down"]).check_returncode()
-            project.zmesh("job", "fetch", job)
-        assert len([*project.here.glob("out*")]) == 1
-        cluster.up(2, HOST)
-        cluster.await_members(HOST, 2)
-        project.zmesh("job", "fetch", job)
-        assert sorted(path.name for path in project.here.glob("out*")) == ["out0", "out1"]
+        other = Path(cluster.hosts.directory_of(2))
+        (other / "tmp/go").touch()
+        until(lambda: len(list(Path(cluster.hosts.home(2)).glob(".cache/zmesh/unlocked/job-contents/*"))) == 4)
+        os.kill(cluster.pid(HOST), signal.SIGKILL)
+        for verb in "wait", "fetch":
+            project.zmesh("job", verb, job, ZMESH_NODE=cluster.hosts.address(2))
+        assert (project.here / "out").read_text() == "1"

@@ -74,9 +74,11 @@ def show(result):
 
 show(*tune.Tuner(attempt, run_config=tune.RunConfig(verbose=0, failure_config=tune.FailureConfig(2))).fit())
 scaling = train.ScalingConfig(num_workers=2, placement_strategy="SPREAD", resources_per_worker={"CPU": 0.5})
-retries = train.RunConfig(failure_config=train.FailureConfig(2))
+retries = train.RunConfig(verbose=0, failure_config=train.FailureConfig(2))
 trainer = train.DataParallelTrainer(attempt, scaling_config=scaling, run_config=retries)
-show(*tune.Tuner(trainer, run_config=tune.RunConfig(verbose=0)).fit())
+def fit(config):
+    trainer.fit()
+show(*tune.Tuner(fit, run_config=tune.RunConfig(verbose=0)).fit())
 
 def interrupted(config):
     Path("notes").write_text("kept")
@@ -101,6 +103,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.expects_warnings("tune.interrupted", "train.restart")
 @pytest.mark.parametrize("place", PLACES)
 def test_a_trial_keeps_its_files_through_a_crash_a_move_and_an_interrupt(tmp_path, place):
     line = "started started started empty link1 link2 link3 tool3 True None"
