@@ -27,6 +27,11 @@ def locate(path: str) -> str:
     return shared.locate(path)
 
 
+def is_in_snapshot(path: str) -> bool:
+    """Return whether this host has only a read-only snapshot of a path of the program's machine."""
+    return shared.locate(path) != path and not shared.view.status_file
+
+
 def working_directory(path: str) -> str:
     """Return where this host runs the commands of a program that is in this directory."""
     return shared.working_directory(path)

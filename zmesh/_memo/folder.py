@@ -53,11 +53,11 @@ class Folder:
             raise ConfigError(f"the folder must be a path or a URL; got {path!r}")
         self._remote = Storage(os.fspath(path)) if is_url(path) else None
         self.is_url = self._remote is not None
-        self._original = os.fspath(path) if self._remote is not None else plain_path(path)
-        self.path = shared.locate(self._original)
+        self.original = os.fspath(path) if self._remote is not None else plain_path(path)
+        self.path = shared.locate(self.original)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Folder, (self._original,)
+        return Folder, (self.original,)
 
     def __str__(self) -> str:
         return redact(self.path)

@@ -165,6 +165,11 @@ def unshare() -> list[int]:
     return [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in kinds]
 
 
+def namespace_paths(pid: int, kinds: list[str]) -> list[str]:
+    """Return the paths with which another process can `enter` some namespaces of a process."""
+    return [f"/proc/{pid}/ns/{kind}" for kind in kinds]
+
+
 def enter(paths: list[str]) -> None:
     """Join the namespaces of the descriptors at these paths."""
     for fd in [os.open(path, os.O_RDONLY) for path in paths]:

@@ -102,7 +102,7 @@ class Store:
     def steps(self, name: str) -> list[int]:
         """Return the steps of the existing checkpoints of a name, in ascending order."""
         if self._origin is not None:
-            _check_shared(self._folder.path, *self._origin)
+            _check_shared(self._folder.original, *self._origin)
         return sorted(int(file) for file in self._folder.names(_folder_of(name)) if file.isdecimal())
 
     def delete(self, name: str) -> None:
@@ -132,10 +132,18 @@ def _origin_of(path: str) -> tuple[str, stamps.Stamp] | None:
 
 @functools.lru_cache(maxsize=64)  # the check reads a file system that may be slow
 def _check_shared(path: str, host: str, stamp: stamps.Stamp) -> None:
-    if socket.gethostname() != host and not stamps.is_shared((internal.locate(stamp[0]), *stamp[1:])):
+    if socket.gethostname() == host:
+        return
+    if internal.is_in_snapshot(path):
         raise ConfigError(
-            f"the Store {path} on the host {socket.gethostname()} is not the directory of that name on {host}. Give it "
-            "a URL, or a directory that all hosts share, as with ZMESH_SHARE"
+            f"the Store {path} cannot be used on the host {socket.gethostname()}, where this process has a read-only "
+            "snapshot of the program's files, as detached actors and hosts without FUSE do. Give it a URL, or a "
+            "directory on a network file system"
+        )
+    if not stamps.is_shared((internal.locate(stamp[0]), *stamp[1:])):
+        raise ConfigError(
+            f"the Store {path} on the host {socket.gethostname()} is not the directory of that name on {host}. Put it "
+            "in the program's directory, add its directory to ZMESH_SHARE, or give it a URL"
         )
 
 

@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
+from zmesh._options.limits import JOB_NAMESPACES_VARIABLE
 from zmesh._runtime.host import processes, rundir
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.program import state
@@ -56,6 +57,10 @@ class NodeLink:
         self.share = share
         if share is not None:
             config["share"] = list(share)
+            if not is_private and (kinds := os.environ.get(JOB_NAMESPACES_VARIABLE, "").split()):
+                from zmesh._system import mounts
+
+                config["share_locally"] = mounts.namespace_paths(os.getpid(), kinds)
         if kind == "driver" and (record.get("relay") or not is_private):
             config |= state.shell_state(record["pid"])
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config)

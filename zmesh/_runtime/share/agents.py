@@ -5,7 +5,7 @@ import functools
 import os
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 from time import monotonic
 from typing import Any
@@ -48,6 +48,11 @@ class _Agent:
         self.view: View | None = None
         self.waiting: list[Callable[[View], None]] = []
         self.flush_timer = 0
+
+
+def _namespaces_of(config: dict[str, Any]) -> Sequence[str]:
+    """Return the namespaces in which a submitted job's program has its directories, unless this node is in them."""
+    return () if config.get("files") == _system.file_view_id() else config.get("share_locally", ())
 
 
 class Agents:
@@ -104,7 +109,7 @@ class Agents:
         if job[:NODE_ID_BYTES] == self._node or config.get("files") == _system.file_view_id():
             if job[:NODE_ID_BYTES] != self._node:
                 self._send(job, job[:NODE_ID_BYTES], protocol.encode([["direct", 0]]))
-            then(View())
+            then(View(namespaces=_namespaces_of(config)))
             return
         try:
             agent = self._agent(job)
@@ -203,6 +208,7 @@ class Agents:
             self.secrets,
             self._node.hex(),
             self.host,
+            _namespaces_of(config) if origin == self._node else (),
         )
 
     def _write(self, agent: _Agent, node: NodeID, frame: bytes) -> None:

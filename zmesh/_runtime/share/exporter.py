@@ -19,6 +19,8 @@ class Exporter:
     """See `agent.Role`."""
 
     def __init__(self, share: Share, order: Order, channel: Channel, lanes: Lanes) -> None:
+        if order.namespaces:
+            mounts.enter([*order.namespaces])
         os.umask(0)  # the other host's kernel has applied the task's
         self._control = Control(channel.send)
         cache = cache_directory(order.cache_root)

@@ -84,6 +84,7 @@ class Order(NamedTuple):
     secrets: Sequence[str]
     node: str  # its ID in hexadecimal
     host: str  # the address of the node, or "" if it is a remote client's
+    namespaces: Sequence[str] = ()  # those in which the export finds the directories
 
 
 class View(NamedTuple):

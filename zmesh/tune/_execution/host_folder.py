@@ -66,7 +66,9 @@ def host_path(folder: str, marker: stamps.Stamp | None) -> tuple[str, bool]:
     Args:
         marker: The stamp of a file that the driver has created in or below it, or None if there are no other hosts.
     """
-    if marker is None or stamps.is_shared((internal.locate(marker[0]), *marker[1:])):
+    if marker is None:
+        return folder, True
+    if not internal.is_in_snapshot(folder) and stamps.is_shared((internal.locate(marker[0]), *marker[1:])):
         return internal.locate(folder), True
     return internal.private_directory(marker[0], os.path.basename(folder)), False
 
