@@ -155,7 +155,8 @@ def test_a_job_resumes_by_itself_after_a_reboot_and_its_old_files_are_removed(no
     node, starts, files = nodes.start(), tmp_path / "starts", tmp_path / "files"
     files.mkdir()
     (files / "job.sh").write_text(f"touch made; pwd >> {starts}; sleep 600")
-    run_zmesh("job", "submit", "--node", "n0", "--restarts", "1", "--working-dir", str(files), "--", "sh job.sh")
+    with zmesh.init("n0"):
+        JobSubmissionClient().submit_job(entrypoint="sh job.sh", runtime_env={"working_dir": str(files)}, restarts=1)
     until(lambda: starts.exists() and starts.read_text())
     processes = [node.pid, *(worker["pid"] for worker in lifecycle.status("n0")["workers"] if worker["pid"])]
     os.kill(node.pid, signal.SIGKILL)

@@ -29,7 +29,7 @@ def locate(path: str) -> str:
 
 def is_in_snapshot(path: str) -> bool:
     """Return whether this host has only a read-only snapshot of a path of the program's machine."""
-    return shared.locate(path) != path and not shared.view.status_file
+    return shared.is_in_snapshot(path)
 
 
 def working_directory(path: str) -> str:

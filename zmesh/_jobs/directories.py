@@ -59,8 +59,7 @@ def prepare(
     is_empty = any(directory.state == EMPTY for directory in lacking)
     if is_mounted and sent:
         variables["PWD"] = copy + root if is_empty else root
-        if is_empty:
-            variables[SHARE_VARIABLE] = os.pathsep.join([*upload.named, copy + root])
+        variables[SHARE_VARIABLE] = os.pathsep.join(dict.fromkeys([*upload.named, *sent, variables["PWD"]]))
         binds = {path: copy + path for path in sent} | {path: locate(real) for path, real in upload.aliases.items()}
         command = job_files.launcher.wrap(["/bin/sh", "-c", order.command], binds, variables["PWD"], cleanup)
         return command, os.sep

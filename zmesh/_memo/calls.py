@@ -239,6 +239,11 @@ class Memo:
         return differences
 
     def _check(self) -> None:
+        if not self._checked and shared.is_in_snapshot(self._folder.original):
+            raise ConfigError(
+                f"memo= cannot use {self._folder.original}, because this worker has a read-only snapshot of the "
+                "program's files, as on a host without FUSE. Use a URL, or a folder on a network file system"
+            )
         if not (self._checked or self._folder.is_url) and self._folder.read_bytes(MARKER_FILE) != self._mark:
             raise ConfigError(
                 f"memo= requires a folder that all hosts share, but on this worker's host {self._folder.path} is "

@@ -112,6 +112,10 @@ class Shared:
         """Return where tasks run if the program is in this directory."""
         return self.substitutes.get(path) or self.locate(path)
 
+    def is_in_snapshot(self, path: str) -> bool:
+        """Return whether this host has only a read-only snapshot of a path of the program's machine."""
+        return self.locate(path) != path and not self.view.status_file
+
     def is_scaffold(self, path: str) -> bool:
         """Return whether a directory exists only as the way to a shared one."""
         is_rebuilt = any(is_below(path, top) for top in self.view.scaffolds)
