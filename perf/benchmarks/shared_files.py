@@ -18,7 +18,7 @@ from tests.hosts.share.machines import FULL, Machines
 from tests.until import until
 
 RATE = 10e6
-PARTS = ("large", "traffic", "start", "memory")
+PARTS = ("large", "traffic", "memory")
 UNCACHED = "dir_cache=no,entry_timeout=0,attr_timeout=0,negative_timeout=0"
 PROGRAM = """
 import zlib
@@ -92,13 +92,13 @@ class Setting:
         os.sync()  # or the first system would compete with writing back the set-up
         return folder
 
-    def run(self, arguments: str, *, shares: bool = True) -> tuple[str, int, float]:
+    def run(self, arguments: str) -> tuple[str, int, float]:
         """Run Python on the laptop. Return its output, the bytes that the laptop has sent, and the seconds."""
         before, began = self.lab.traffic()[0][0], time.monotonic()
-        variables = {"ZMESH_NODE": self.node, "ZMESH_SHARE": ".:/mnt/zmesh" * shares}
+        variables = {"ZMESH_NODE": self.node, "ZMESH_SHARE": "/mnt/zmesh", "ZMESH_PER_HOST": "/mnt/sshfs"}
         process = self.lab.start(0, f"python {arguments}", self.project, **variables)
         output, errors = process.communicate()
-        if process.returncode or (shares and errors):
+        if process.returncode or errors:
             sys.exit(errors)
         return output, self.lab.traffic()[0][0] - before, time.monotonic() - began
 
@@ -111,21 +111,14 @@ def measure(results: Round, round_trip_ms: int, parts: list[str]) -> None:
         setting.mount_sshfs()
         for system in (OURS, "sshfs") if "large" in parts else ():
             row, folder = f"200 files of 1 MB {label}, s", setting.folder(system, 200, 10**6)
-            results[system][row] = float(setting.run(f"main.py process {folder}", shares=system == OURS)[0])
+            results[system][row] = float(setting.run(f"main.py process {folder}")[0])
             results["Ideal"][row] = 200 * 10**6 / RATE
         for system in (OURS, "sshfs") if "traffic" in parts and not round_trip_ms else ():
             run = f"main.py broadcast {setting.folder(system, 1, 50 * 10**6)}"
-            results[system]["Laptop sends for 50 MB that all hosts read, MB"] = (
-                setting.run(run, shares=system == OURS)[1] / 1e6
-            )
+            results[system]["Laptop sends for 50 MB that all hosts read, MB"] = setting.run(run)[1] / 1e6
             run = f"main.py process {setting.folder(system, 50, 10**6)}"
-            _, sent = (setting.run(run, shares=system == OURS)[1] for _ in range(2))
+            _, sent = (setting.run(run)[1] for _ in range(2))
             results[system]["Laptop sends in a second run over 50 MB, MB"] = sent / 1e6
-        if "start" in parts:
-            run = "-c 'import zmesh, numpy; zmesh.get(zmesh.remote(lambda: numpy.ones(1)).remote())'"
-            times = [[setting.run(run, shares=shares)[2] for shares in (True, False)] for _ in range(5)]
-            for system, seconds in zip((OURS, "Ideal"), zip(*times, strict=True), strict=True):
-                results[system][f"A program with one task {label}, s"] = sorted(seconds)[2]
 
 
 def measure_memory(results: Round) -> None:

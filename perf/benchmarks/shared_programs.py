@@ -1,8 +1,8 @@
 """Whole programs on shared directories: `python -m perf.benchmarks.shared_programs`. Needs root, sshd and sshfs.
 
 The machines are those of shared_files.py, on unlimited links. Each program runs in a new folder, and is timed with its
-start and exit. In the ideal, the hosts have the very directory. With the copy, `ZMESH_SHARE` is not set. With sshfs, it
-is not set either, and the program names its files in a mount without caches. Every result is compared with the ideal's.
+start and exit. In the ideal, the hosts have the very directory. With sshfs, the program names its files in a mount
+without caches. Every result is compared with the ideal's.
 """
 
 import argparse
@@ -20,7 +20,7 @@ from perf.benchmarks.shared_files import Setting
 from perf.support.table import OURS, format_number, markdown, rotated
 from tests.hosts.share.machines import HOME
 
-IDEAL, COPY, SSHFS = "Ideal", "Copy", "sshfs"
+IDEAL, SSHFS = "Ideal", "sshfs"
 HEAD = """
 import glob, json, os, shutil, sys, zlib, zmesh
 from pathlib import Path
@@ -181,7 +181,7 @@ def run(setting: Setting, system: str, program: Program, limit_s: float) -> Run:
     lab, setting.count = setting.lab, setting.count + 1
     folder = f"{ {IDEAL: '/mnt/same', SSHFS: '/mnt/sshfs'}.get(system, HOME) }/run{setting.count}"
     home = f"{HOME}/run{setting.count}" if system == SSHFS else folder
-    variables = {"TOP": folder if system == SSHFS else ".", "ZMESH_SHARE": "." * (system in (OURS, IDEAL))}
+    variables = {"TOP": folder if system == SSHFS else ".", "ZMESH_PER_HOST": "/mnt/sshfs"}
     variables |= {"PYTHONPATH": folder} if system == SSHFS else {}
     sources = {"MAKE": HEAD + textwrap.dedent(program.make), "MAIN": HEAD + textwrap.dedent(program.main)}
     script = f'mkdir -p {folder} {home}; echo "$MAIN" >{home}/main.py; cd {folder}; python -c "$MAKE"; sync -f .'
@@ -191,7 +191,7 @@ def run(setting: Setting, system: str, program: Program, limit_s: float) -> Run:
     process = lab.start(0, script, home, LIMIT=limit_s, COMMAND=program.command, **variables)
     output, errors = process.communicate()
     seconds = time.monotonic() - began_s
-    if process.returncode and seconds < limit_s and system != COPY:
+    if process.returncode and seconds < limit_s:
         sys.exit(f"{system}: {errors}")
     if errors and system == OURS:
         sys.exit(errors)
@@ -232,7 +232,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", nargs="*", help="parts of their names, or `large`; by default all")
     parser.add_argument("--round-trips", type=int, nargs="*", default=[0, 20], metavar="MS")
-    parser.add_argument("--peers", nargs="*", default=[COPY, SSHFS], choices=[COPY, SSHFS])
+    parser.add_argument("--peers", nargs="*", default=[SSHFS], choices=[SSHFS])
     parser.add_argument("--rounds", type=int, default=2, help="of zmesh and the ideal; the peers run once")
     parser.add_argument("--limit", type=float, default=12, help="the seconds after which sshfs is stopped")
     given = parser.parse_args()

@@ -26,11 +26,6 @@ def is_user_file(path: str) -> bool:
     return not (path.startswith(_ZMESH) or _is_of_library(path))
 
 
-def is_user_frame(frame: FrameType) -> bool:
-    """Return whether a frame runs the program's code. Frozen and generated code has no file, so its module decides."""
-    return not (is_python_or_zmesh(package_of(frame)) or is_installed(frame.f_code.co_filename))
-
-
 def is_python_or_zmesh(package: str) -> bool:
     """Return whether a top-level module or package is zmesh, or belongs to the standard library."""
     return package in sys.stdlib_module_names or package == "zmesh"

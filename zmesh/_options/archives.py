@@ -3,11 +3,10 @@
 import contextlib
 import functools
 import io
-import math
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from zmesh._base import record_locks
 from zmesh._base.digest import blake2b
@@ -17,7 +16,6 @@ from zmesh._options.limits import is_text
 from zmesh.exceptions import ConfigError
 
 PACKAGE_BYTES_MAX = 512 << 20  # sum of the files in one package. Source: Ray's limit
-SCRIPT_SUFFIXES = (".py", ".sh", ".bash", ".R", ".jl", ".pl")  # of the files that a command may run
 ALWAYS_IGNORED = ("__pycache__/", "*.pyc")
 _NAMED_FILES = 5  # number of files listed in the error for an oversized package
 _DIGEST_BYTES = 16
@@ -32,18 +30,6 @@ class File(NamedTuple):
     nbytes: int
     changed_ns: int
     mode: int
-
-
-class Omissions(Protocol):
-    """Records what `walk` leaves out."""
-
-    unreadable: list[str]
-
-    def ignore(self, name: str) -> None:
-        """Record that a name is excluded."""
-
-    def is_too_large(self, name: str) -> bool:
-        """Return whether a name is to be skipped."""
 
 
 def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: bool = True) -> list[File]:
@@ -62,7 +48,7 @@ def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: b
     search = functools.partial(walk, path, prefix, ALWAYS_IGNORED, excludes)
     try:
         if os.path.isdir(path):
-            files = sorted((not as_ray and despite_rayignore(search, PACKAGE_BYTES_MAX, math.inf)) or search(None))
+            files = sorted((not as_ray and _despite_rayignore(search)) or search(None))
         else:
             files = [file_at(prefix, path)]
     except OSError as error:
@@ -79,9 +65,7 @@ def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: b
     return files
 
 
-def despite_rayignore(
-    search: Callable[[list[str] | None], Iterator[File]], bytes_max: int, files_max: float
-) -> list[File]:
+def _despite_rayignore(search: Callable[[list[str] | None], Iterator[File]]) -> list[File]:
     """List files without applying `.rayignore`, and warn if that adds any. Return [] if they cannot all be sent."""
     files: list[File] = []
     rayignores: list[str] = []
@@ -90,7 +74,7 @@ def despite_rayignore(
         for file in search(rayignores):
             files.append(file)
             nbytes += file.nbytes
-            if nbytes > bytes_max or len(files) > files_max or (rayignores and not is_readable(file)):
+            if nbytes > PACKAGE_BYTES_MAX or (rayignores and not is_readable(file)):
                 return []
     except (OSError, ConfigError):
         return []
@@ -118,31 +102,14 @@ def file_at(name: str, path: str, status: os.stat_result | None = None) -> File:
 
 
 class _Filter:
-    """Decides which names `walk` keeps, and records the others."""
+    """Decides which names `walk` keeps."""
 
-    def __init__(
-        self,
-        root: str,
-        ignored: Iterable[str],
-        excludes: Sequence[str],
-        selection: Omissions | None,
-        *,
-        rayignore: bool,
-    ) -> None:
-        self._root, self.real_root, self._selection = root, os.path.realpath(root), selection
+    def __init__(self, root: str, ignored: Iterable[str], excludes: Sequence[str], *, rayignore: bool) -> None:
+        self._root, self.real_root = root, os.path.realpath(root)
         self._rules = Exclusions(root, ignored, excludes, rayignore=rayignore)
         self._own_rules = Exclusions(root, forced=excludes, rayignore=rayignore)
 
     def is_kept(self, name: str, *, is_directory: bool, is_linked: bool) -> bool:
-        kept = self._is_allowed(name, is_directory=is_directory, is_linked=is_linked)
-        if not (self._selection is None or kept or os.path.basename(name).startswith((".", "__pycache__"))):
-            self._selection.ignore(name)
-        return kept
-
-    def is_skipped(self, name: str) -> bool:
-        return self._selection is not None and self._selection.is_too_large(name)
-
-    def _is_allowed(self, name: str, *, is_directory: bool, is_linked: bool) -> bool:
         is_repository = is_directory and os.path.basename(name) == ".git"  # as in git, `!*/` does not bring it back
         if is_repository or self._rules.matches(name, is_directory=is_directory):
             return False
@@ -159,21 +126,19 @@ def walk(
     ignored: Iterable[str],
     excludes: Sequence[str],
     rayignores: list[str] | None,
-    selection: Omissions | None = None,
 ) -> Iterator[File]:
     """Yield the files that neither an ignore file nor a pattern in `ignored` or `excludes` excludes.
 
-    If `rayignores` is a list, `.rayignore` files do not apply, and their paths are appended to it. If there is a
-    `selection`, it records what is left out, and the groups of files that it has found too large are skipped.
+    If `rayignores` is a list, `.rayignore` files do not apply, and their paths are appended to it.
     """
-    rules = _Filter(root, ignored, excludes, selection, rayignore=rayignores is None)
-    is_kept, is_skipped, real_root = rules.is_kept, rules.is_skipped, rules.real_root
+    rules = _Filter(root, ignored, excludes, rayignore=rayignores is None)
+    is_kept, real_root = rules.is_kept, rules.real_root
     seen = {}  # {real path of a directory: True}, because links may form cycles
     for here, directories, names in os.walk(root, followlinks=True, onerror=_raise):
         inside = os.path.relpath(here, root)
         inside = "" if inside == os.curdir else f"{inside}{os.sep}"
         real = os.path.realpath(here)
-        if real in seen or is_skipped(inside):
+        if real in seen:
             directories.clear()
             continue
         seen[real] = True
@@ -187,15 +152,11 @@ def walk(
             if is_kept(inside + name, is_directory=True, is_linked=is_linked or os.path.islink(folder + name))
         ]
         for name in names:
-            if is_skipped(inside + name):
-                continue
             try:
                 status = os.lstat(folder + name)
                 if is_link := stat.S_ISLNK(status.st_mode):
                     status = os.stat(folder + name)
             except OSError:  # it is a broken link, or was deleted since it was listed
-                if selection is not None:
-                    selection.unreadable.append(folder + name)
                 continue
             is_file = stat.S_ISREG(status.st_mode)
             if is_file and is_kept(inside + name, is_directory=False, is_linked=is_linked or is_link):

@@ -100,11 +100,6 @@ class Exclusions:
 
         return is_excluded_by(self._forced) or is_excluded_by(self._rules_in(os.path.dirname(path))[0])
 
-    def includes(self, directory: str) -> bool:
-        """Return whether the last rule that matches a directory begins with `!`."""
-        rules, _ = self._rules_in(os.path.dirname(directory))
-        return next((rule.includes for rule in reversed(rules) if rule.pattern.fullmatch(_composed(directory))), False)
-
     def patterns_in(self, directory: str) -> list[str]:
         """Return regular expressions, one of which matches each path in a directory that the ignore files exclude."""
         return [rule.pattern.pattern for rule in self._rules_in(directory)[0] if not rule.includes]

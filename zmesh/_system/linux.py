@@ -301,18 +301,6 @@ def may_be_locked(fd: int) -> bool:
     return True
 
 
-def is_written_by_group(path: str) -> bool:
-    """Return whether a process of this group, such as a shell's pipeline, has a file open for writing only."""
-    real_path, group = os.path.realpath(path), os.getpgrp()
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError):  # the process has exited, or is another user's
-            for number in os.listdir(f"/proc/{pid}/fd") if os.getpgid(int(pid)) == group else ():
-                with contextlib.suppress(OSError):
-                    if os.readlink(f"/proc/{pid}/fd/{number}") == real_path and _is_write_only(pid, number):
-                        return True
-    return False
-
-
 def files_open_for_writing() -> set[str]:
     """Return the real paths of the files to which this user's other processes can write."""
     paths = set()

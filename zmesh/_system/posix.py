@@ -252,15 +252,6 @@ def may_be_locked(fd: int) -> bool:
     return True
 
 
-def is_written_by_group(path: str) -> bool:
-    """Only this process counts, because psutil does not tell how another has opened a file."""
-    for fd in open_descriptors():
-        with contextlib.suppress(OSError):
-            if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_WRONLY and os.path.samestat(os.fstat(fd), os.stat(path)):
-                return True
-    return False
-
-
 def files_open_for_writing() -> set[str]:
     """Only this process's descendants count, however they have opened a file."""
     import psutil

@@ -150,8 +150,15 @@ class Machines(Hosts):
         return sorted(found, key=_system.start_ticks)
 
     def agents(self, machine):
-        """Return the agents, and their helpers."""
-        return self.processes(machine, "share.agent")
+        """Return the agents, and their helpers. A spare agent, which has no job yet, is in another directory."""
+        return [pid for pid in self.processes(machine, "share.agent") if _is_at_root(pid)]
+
+
+def _is_at_root(pid):
+    try:
+        return os.readlink(f"/proc/{pid}/cwd") == "/"
+    except OSError:
+        return False
 
 
 def finish(process, timeout=2 * HANGS_S):

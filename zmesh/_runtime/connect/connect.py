@@ -85,7 +85,8 @@ def connect(
     node = None
     record = rundir.running(parent_node) if parent_node else None
     if record is None and remote is not None:
-        node = _start_guest(_remote_addresses(name), settings | _offline_settings(), key_file)
+        exports = {"exports": bool(share or directories)}
+        node = _start_guest(_remote_addresses(name), settings | _offline_settings() | exports, key_file)
         record = node.record
     elif record is None and name != "local":
         record = rundir.find("default" if name in (None, "auto") else str(name))

@@ -19,6 +19,7 @@ _MANAGER = (
 )
 
 is_elsewhere = False  # whether this process works for a program on another host
+limit = ""  # why it has no live files, if so
 
 
 def add_note(error: BaseException) -> None:
@@ -47,4 +48,6 @@ def _explain(error: BaseException) -> str:
     if modules[-1:] == ["subprocess"] and os.sep not in name:
         return f"If {name} is a command, install it there, on the PATH of the node"
     path = os.path.abspath(name)
+    if limit:
+        return limit
     return "" if shared.contains(path) else shared.why_missing(path)

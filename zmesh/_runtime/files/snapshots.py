@@ -1,6 +1,6 @@
 """Read-only snapshots of the shared directories, for hosts that cannot mount them and for detached actors.
 
-A snapshot holds each file under its absolute path. What it omits is an empty placeholder, so that listings are complete
+A snapshot holds each file under its absolute path. What it omits is a placeholder, so that listings are complete
 and a use can be told from that of a file which does not exist.
 """
 
@@ -77,6 +77,8 @@ class Snapshotter:
         layout = Layout([], {}, links, {})
         if cwd and not self._share.contains(cwd):
             self._add_unshared(cwd, layout)
+        elif self._root_of(real := os.path.realpath(cwd)) in roots:
+            layout.directories.append(real)  # even if it is in an omitted one
         room_bytes = BYTES_MAX
         for root in roots:
             for part in sorted(self._parts_of(root, layout), key=lambda part: (part.share_of_limits, part.path)):
@@ -217,7 +219,7 @@ def unpack(data: bytes, top: str) -> None:
         if is_directory:
             os.makedirs(top + path, exist_ok=True)
         else:
-            os.close(os.open(top + path, os.O_CREAT | os.O_WRONLY, 0))
+            os.symlink(os.path.basename(path), top + path)  # a loop, since root could read an empty file of any mode
     for folder, _, _ in os.walk(top, topdown=False):
         os.chmod(folder, 0o100 if folder.removeprefix(top) in layout.omitted else 0o500)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from zmesh._base import stamps
 from zmesh._options import archives
-from zmesh._runtime.files import snapshots
+from zmesh._runtime.files import missing, snapshots
 from zmesh._runtime.files.cache import Cache, cache_root, copy_tree, unzip
 from zmesh._runtime.files.changes import WORK
 from zmesh._runtime.program.files import ProgramFiles
@@ -77,6 +77,7 @@ class WorkerFiles:
         else:
             roots, self._limit = [], _OF_DIRECTORY.format(cwd=cwd)
         if self.is_detached:
+            missing.limit = _OF_DETACHED if roots else ""
             shared.use_own(share._replace(roots={root: share.roots[root] for root in share.roots.keys() - roots}))
         lacks_cwd = share.is_fenced and not (has_working_dir or share.contains(cwd)) and self._lacks(share, roots)
         if not (roots or lacks_cwd) or (self.is_detached and "snapshot" not in options):

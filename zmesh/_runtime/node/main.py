@@ -310,6 +310,8 @@ class Node:
             self._workers.agents.host = host
             self.record["state_directory"] = state_directory(str(self.record["name"]), path)
         self._mesh.start(monotonic())
+        if settings.get("exports") or not (settings.get("guest") or machine.is_loopback(host)):
+            self._workers.agents.start_spare()
 
     def _warn_alone(self) -> None:
         warning = "--join names only this host, so this node starts a new mesh"

@@ -184,7 +184,8 @@ class ProgramFiles:
             cwd = shared.working_directory(cwd)
         elif not (self._may_use(cwd) or shared.refuses_in_mount(cwd)):
             return
-        with contextlib.suppress(OSError):  # if the directory was deleted, relative paths fail in tasks
+        # If the directory was deleted, relative paths fail in tasks.
+        with contextlib.suppress(OSError), shared.unguarded():
             os.chdir(cwd)
 
     def _may_use(self, path: str) -> bool:

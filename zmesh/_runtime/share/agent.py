@@ -1,6 +1,7 @@
 """The event loop of an agent. It never uses a mount itself, so it cannot wait for its own reply."""
 
 import contextlib
+import importlib
 import json
 import os
 import select
@@ -36,6 +37,8 @@ def main() -> None:
     descriptors.raise_limit()
     bytes(_RETAINED_BYTES)  # see `keep_buffers` in network/bulk_frames.py
     try:
+        if likely_role := sys.argv[2]:  # this is a spare agent
+            importlib.import_module(f"{__package__}.{likely_role}")
         with contextlib.ExitStack() as cleanup:
             _serve(Channel(socket.socket(fileno=0)), socket.socket(fileno=int(sys.argv[1])), cleanup)
     except Exception:
@@ -52,6 +55,7 @@ def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStac
         received = [*channel.receive()]
         if channel.is_closed:
             return
+    os.chdir(os.sep)
     _, _, *fields = json.loads(received.pop(0)[1])
     order, readers = Order(*fields), Readers()
     origin, me = bytes.fromhex(order.origin), bytes.fromhex(order.node)

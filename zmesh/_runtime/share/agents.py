@@ -23,13 +23,14 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
 FLUSH_RETRY_S = 0.002
 REAP_RETRY_S = 0.1
+SPARE_DELAY_S = 0.5  # so that starting the next spare agent does not slow the start of a program
 BLOCKED_CHECK_S = 2.0  # how often all threads are examined, while workers wait for a machine that is offline
 _ENDED = View(problem="the process that mounts them has ended; see the node's log")
 _BOOT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.share.agent import main; main()"
 
 
 class _Agent:
-    def __init__(self, write: Callable[["_Agent", NodeID, bytes], None]) -> None:
+    def __init__(self, write: Callable[["_Agent", NodeID, bytes], None], directory: str, role: str) -> None:
         import subprocess
 
         # The agent sends the descriptors of its mount over `keeper`, which is never read. So the mount outlives the
@@ -37,9 +38,9 @@ class _Agent:
         (link, its_link), (self.keeper, its_keeper) = socket.socketpair(), socket.socketpair()
         path = [*sys.path, os.path.dirname(os.path.dirname(zmesh.exceptions.__file__))]
         with its_link, its_keeper:
-            command = [sys.executable, "-P", "-c", _BOOT.format(path=path), str(its_keeper.fileno())]
+            command = [sys.executable, "-P", "-c", _BOOT.format(path=path), str(its_keeper.fileno()), role]
             self.process = subprocess.Popen(
-                command, stdin=its_link.fileno(), pass_fds=[its_keeper.fileno()], cwd="/", start_new_session=True
+                command, stdin=its_link.fileno(), pass_fds=[its_keeper.fileno()], cwd=directory, start_new_session=True
             )
         self.channel = Channel(link)
         self.control = Control(lambda node, frame: write(self, node, frame))
@@ -88,8 +89,25 @@ class Agents:
         self._send = shares.send
         self._kill_workers = kill_workers
         self._agents: dict[PeerID, _Agent] = {}
+        self._spare: _Agent | None = None
         self._blocked: set[int] = set()  # the workers that were waiting in the kernel at this time:
         self._blocked_s = -inf
+
+    def start_spare(self) -> None:
+        """Start an agent for the next job, because Python takes longer to start than all else that a mount needs."""
+        if self._spare is None:
+            with contextlib.suppress(OSError):  # the job tries again
+                self._spare = _Agent(self._write, self._run_directory, "mounter" if self.host else "exporter")
+
+    def _take_spare(self) -> _Agent | None:
+        spare, self._spare = self._spare, None
+        if self.host:  # a remote client's node has only one program
+            self._timers.set(monotonic() + SPARE_DELAY_S, lambda now: self.start_spare())
+        if spare is not None and spare.process.poll() is not None:
+            spare.keeper.close()
+            spare.channel.link.close()
+            return None
+        return spare
 
     def mount(self, job: PeerID, config: dict[str, Any], then: Callable[[View], None]) -> None:
         """Call `then` as soon as workers can see a job's directories, or cannot."""
@@ -190,7 +208,7 @@ class Agents:
 
     def _agent(self, job: PeerID) -> _Agent:
         if job not in self._agents:
-            agent = self._agents[job] = _Agent(self._write)
+            agent = self._agents[job] = self._take_spare() or _Agent(self._write, self._run_directory, "")
             self._poller.add(agent.channel.link.fileno(), lambda fd: self._read(job, agent))
             is_export = job[:NODE_ID_BYTES] == self._node
             agent.control.notify("order", *self._order(job, self._config_of(job) if is_export else {}))
