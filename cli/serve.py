@@ -89,8 +89,9 @@ def run(
 def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str) -> None:
     """Deploy applications to the node started by `zmesh up`, and exit.
 
-    Unchanged applications keep running. Deploying a config file deletes the applications that were deployed earlier
-    from a file or command and are not in this file. Deploying MODULE:APP deletes no other application.
+    Replicas are kept if only options such as their number have changed. Deploying a config file deletes the
+    applications that were deployed earlier from a file or command and are not in this file. Deploying MODULE:APP
+    deletes no other application.
     """
     from zmesh._api import functions as api
     from zmesh.serve.run import run_only

@@ -72,7 +72,6 @@ SHARED = ("tests/test_docs.py", "tests/examples/test_examples.py")
 
 GUIDE = "tests/test_docs.py::test_a_guide_prints_what_it_shows"
 COMPARED_GUIDE = "tests/separate/test_programs.py::test_guide"
-GENERATED_FILES = "tests/hosts/test_generated_files.py::test_the_outcome_is_that_of_one_host_or_the_conflict_is_named"
 # {sample: how the IDs of its tests begin}. Slow tests count only where they are named, after `::`.
 SAMPLES = {
     # The README's test line: something of every area, in about a minute.
@@ -150,12 +149,10 @@ SAMPLES = {
     "hosts-sample": (
         "tests/hosts/test_files.py::",
         "tests/hosts/test_process_changes.py::",
-        "tests/hosts/share/test_consistency.py::test_directories_have_their_own_paths",
+        *(f"tests/hosts/share/test_{name}.py::" for name in ("consistency", "default", "interfaces", "snapshots")),
         "tests/hosts/share/test_generated.py::test_operations_have_their_local_outcomes",
         "tests/hosts/share/test_faults.py::test_a_task_is_retried_after_a_kill[mount]",
-        *(f"{GENERATED_FILES}[{seed}]" for seed in (0, 2, 8, 10)),
         "tests/hosts/test_differences.py::test_each_variable_of_the_shell",
-        "tests/hosts/test_differences.py::test_temporary_cached_and_shared_files",
         "tests/hosts/test_integrations.py::test_process_pool_map",
         "tests/hosts/test_mesh.py::test_hosts_of_a_mesh_share_tasks",
         "tests/hosts/test_mesh.py::test_map_runs_a_command_on_all_hosts",

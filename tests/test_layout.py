@@ -245,15 +245,6 @@ def test_imports_follow_the_ranks():
     assert not offenders, "\n".join(offenders)
 
 
-def test_the_package_of_project_files_is_used_through_its_interface():
-    package = "zmesh._runtime.files"
-    roles = "cache changes driver jobs leftovers missing node sender tasks worker"
-    used = {
-        name for module in FILES if not within(module, package) for name in imports(module) if within(name, package)
-    }
-    assert sorted({name.split(".")[3] for name in used}) == roles.split()
-
-
 def test_libraries_do_not_use_the_session():
     """They use zmesh/_api/internal.py instead."""
     libraries = [f"zmesh.{name}" for name in ("data", "tune", "train", "serve", "rl", "_jobs", "_runs")]

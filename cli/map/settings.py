@@ -299,7 +299,7 @@ class Settings:
         "--share",
         metavar="DIR:...",
         multiple=True,
-        help="Let jobs on all hosts read and write these directories of this machine. Adds to ZMESH_SHARE.",
+        help="Share these directories of this machine with all hosts, besides the current one and ZMESH_SHARE.",
     )
     env: tuple[str, ...] = flag(
         HOSTS,

@@ -57,8 +57,9 @@ def main() -> None:
     rows = [["Seconds", OURS, LAST_VERSION, f"{OURS} / {LAST_VERSION}"]]
     for round_trip_ms in given.round_trips:
         with contextlib.ExitStack() as stack:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=ROOT, prefix=".release-")))
-            folder.chmod(0o755)  # all machines see the checkout
+            (ROOT / "build").mkdir(exist_ok=True)  # all machines see the checkout
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=ROOT / "build")))
+            folder.chmod(0o755)
             sources = {OURS: None, LAST_VERSION: extract_release(LAST_RELEASE, folder)}
             versions = {name: Version(stack, source, round_trip_ms) for name, source in sources.items()}
             for title, program in PROGRAMS.items():

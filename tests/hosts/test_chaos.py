@@ -8,7 +8,6 @@ from tests.hosts.namespaces import why_not
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
 
-@pytest.mark.expects_warnings("map.host_left_out")  # a host may be frozen when a map starts
 def test_random_faults_never_cause_wrong_results_or_leaks() -> None:
     outcome = chaos(40.0, seed=1)
     assert outcome["failed"] == []

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_n
 
 MEMBER, CLIENT = 0, 3  # the hosts from which commands run
 SETUP = """
-mkdir results ../up; echo 'print(open("settings.ini").read())' > tool.py; echo rate > settings.ini; echo up > ../up/x
+mkdir results; echo 'print(open("settings.ini").read())' > tool.py; echo rate > settings.ini
 for n in 1 2 3 4 5 6; do seq $n > "in $n.txt"; seq $n | gzip -n > $n.gz; done
 """
 PAUSE = "sleep 0.2"  # so that one host does not run all jobs
@@ -27,7 +27,7 @@ LINES = {
     "outputs": f"seq 6 | zmesh map '{PAUSE}; echo {{}} > out{{}}.txt'",
     "unnamed outputs": f"seq 6 | zmesh map '{PAUSE}; mkdir -p d{{}}/e; touch d{{}}/f; ln -s f d{{}}/link'",
     "appends": f"seq 6 | zmesh map '{PAUSE}; echo line >> all; : {{}}'",
-    "edits": f"zmesh map -k '{PAUSE}; cat ../up/x; sed -i s/1/x/ {{}}; chmod 700 {{}}' ::: in*",
+    "edits": f"zmesh map -k '{PAUSE}; cat settings.ini; sed -i s/1/x/ {{}}; chmod 700 {{}}' ::: in*",
     "moves": f"zmesh map '{PAUSE}; chmod 600 settings.ini; gunzip {{}}' ::: *.gz",
     "variables": f"export OUT=results; f() {{ {PAUSE}; echo $1 > ./$OUT/$1; }}; export -f f; seq 6 | zmesh map f",
     "resources": f"seq 6 | zmesh map -k '{PAUSE}; echo ${{CUDA_VISIBLE_DEVICES-all}} $(nproc)'",
@@ -91,60 +91,22 @@ class Project:
 
 def results(project, line):
     done = project.run(line)
-    assert all(line.startswith("zmesh: ") for line in done.stderr.splitlines()), done.stderr
+    assert not done.stderr
     return done.stdout, done.returncode, project.files()
 
 
 @pytest.mark.parametrize("name", LINES)
-@pytest.mark.expects_warnings("map.host_left_out", "map.running_here")
 def test_output_and_files_equal_those_on_one_host(lab, name):
     expected = results(Project(lab, MEMBER, "local"), LINES[name])
     for host in (MEMBER, CLIENT) if name in FROM_A_CLIENT else (MEMBER,):
         assert results(Project(lab, host), LINES[name]) == expected, host
 
 
-@pytest.mark.expects_warnings("map.host_left_out")
-def test_hosts_that_are_left_out_are_named_once(lab):
-    project = Project(lab, MEMBER)
-    (message,) = project.run(LINES["inputs"]).stderr.splitlines()
-    assert f"leaving out host-1, host-2, where the directory {project.path} is not shared" in message
-
-
-@pytest.mark.expects_warnings("map.host_left_out")
-def test_a_host_with_another_file_of_that_name_reads_no_blocks(lab):
+def test_a_host_with_another_file_of_that_name_reads_the_right_blocks(lab):
     project = Project(lab, MEMBER)
     project.on(1, f"mkdir -p {project.path}; cd {project.path}; seq 99 | tr 1 2 > n; touch -d tomorrow n")
     done = project.run(f"seq 99 > n; zmesh map -k --pipepart --block 50 '{PAUSE}; cat' :::: n")
     assert done.stdout.split() == [str(number) for number in range(1, 100)]
-    assert f"leaving out host-1, where {project.path}/n has another size or modification time" in done.stderr
-
-
-@pytest.mark.parametrize("has_same_blocks", [False, True])
-@pytest.mark.expects_warnings("map.host_left_out")
-def test_blocks_and_a_file_that_the_command_names_are_both_required(lab, has_same_blocks):
-    project = Project(lab, MEMBER)
-    files = f"mkdir -p {project.path}; cd {project.path}; echo title > head; seq 99 > n; touch -d 2020-01-01 head n"
-    project.on(MEMBER, files)
-    project.on(1, files if has_same_blocks else f"{files}; seq 99 | tr 1 2 > n")
-    command = f"{meeting(lab, 2) if has_same_blocks else PAUSE}; hostname; cat ./head -"
-    done = project.run(f"zmesh map -k --pipepart --block 50 '{command}' :::: n")
-    words = done.stdout.split()
-    assert ([*filter(str.isdigit, words)], done.returncode) == ([str(number) for number in range(1, 100)], 0)
-    assert {word for word in words if not word.isdigit()} == {"title", "host-0", *["host-1"] * has_same_blocks}
-
-
-@pytest.mark.expects_warnings("files.invalid_path")
-def test_a_directory_whose_name_prevents_sending_it_is_named(lab):
-    done = Project(lab, CLIENT).run("mkdir $'d\\xff'; cd $'d\\xff'; zmesh map --py x ::: 1 2 3")
-    assert sorted(done.stdout.split()) == list("123")
-    assert done.stderr.count("are not sent to other hosts, because that path is not valid UTF-8") == 1
-
-
-def test_such_a_directory_is_not_named_without_other_hosts():
-    with Cluster(1) as cluster:
-        cluster.up(0)
-        done = Project(cluster, MEMBER).run("mkdir $'d\\xff'; cd $'d\\xff'; zmesh map --py x ::: 1")
-    assert (done.stdout, done.stderr) == ("1\n", "")
 
 
 def meeting(lab, count):
@@ -154,29 +116,11 @@ def meeting(lab, count):
 
 
 @pytest.mark.parametrize(("host", "flags"), [(MEMBER, ""), (MEMBER, "--wd ."), (MEMBER, "--pipe -N1"), (CLIENT, "")])
-def test_command_lines_that_need_no_directory_use_all_hosts_silently(lab, host, flags):
+def test_command_lines_use_all_hosts_silently(lab, host, flags):
     project = Project(lab, host)
     done = project.run(f"seq 6 | zmesh map {flags} '{meeting(lab, 3)}; hostname; : {{#}}'")
     assert set(done.stdout.split()) == {"host-0", "host-1", "host-2"}
     assert not done.stderr
-
-
-@pytest.mark.expects_warnings("map.unshared_directory")
-def test_a_file_that_a_command_names_and_a_host_lacks_is_reported_until_it_is_sent(lab):
-    project, line = (
-        Project(lab, MEMBER),
-        f"zmesh map --on {lab.hosts.address(2)} %s 'wc -l {{}}' ::: settings.ini",
-    )
-    assert f"the directory {project.path} is not shared with host-2" in project.run(line % "").stderr
-    assert not project.run(line % "--transferfile {}").stderr
-
-
-@pytest.mark.expects_warnings("map.files_left")
-def test_files_that_a_command_does_not_name_are_reported_if_they_stay_on_a_host(lab):
-    project = Project(lab, MEMBER)
-    done = project.run(f"cd results; seq 6 | zmesh map '{meeting(lab, 3)}; truncate -s 1 out{{}}'")
-    (message,) = done.stderr.splitlines()
-    assert f"jobs have left files in {project.path}/results on host-1, host-2" in message
 
 
 def test_hosts_that_share_the_directory_are_used(lab):
@@ -193,69 +137,18 @@ def test_jobs_on_another_host_get_the_callers_variables_and_the_hosts_resources(
     assert (done.stdout, done.returncode) == ("results /new\nall all\n", 0)
 
 
-@pytest.mark.parametrize("host", [MEMBER, CLIENT])
-@pytest.mark.expects_warnings("map.host_left_out", "map.missing_output")
-def test_a_directory_that_cannot_be_created_fails_no_job(lab, host):
-    project = Project(lab, host)
-    project.on(2, f"touch {project.top}")
-    done = project.run(f"seq 9 | zmesh map -k --return absent '{PAUSE}; echo'")
-    assert (done.stdout.split(), done.returncode) == (list("123456789"), 0), done.stderr
-    assert f"leaving out host-2, where the directory {project.path} cannot be created" in done.stderr
-
-
-def test_only_a_host_that_shares_the_directory_gets_variables_that_the_command_does_not_name(lab):
-    line = f"TOOLS=/ours RATE=3 zmesh map --on {lab.hosts.address(2)} printenv ::: TOOLS RATE | sort"
-    assert Project(lab, MEMBER).run(line).stdout == "/usr\n"
-    assert Project(lab, MEMBER).run(f"cd {lab.hosts.config_home}; {line}").stdout == "/usr\n3\n"
-
-
-@pytest.mark.parametrize("command", ["cd /etc && : {}; hostname", "hostname; : /data/{}", "hostname; : tool.py {#}"])
-def test_a_client_keeps_using_the_hosts_for_names_that_are_not_its_own_files(lab, command):
-    assert Project(lab, CLIENT).run(f"zmesh map '{command}' ::: 1.gz").stdout in ("host-0\n", "host-1\n", "host-2\n")
-
-
-@pytest.mark.expects_warnings("map.files_left")
-def test_files_that_are_copied_in_one_direction_only_cause_the_warning(lab):
-    line = f"zmesh map --on {lab.hosts.address(2)} --transferfile {{}} %s 'cp {{}} {{}}.out' ::: 1.gz"
-    assert "have left files" in Project(lab, MEMBER).run(line % "").stderr
-    assert Project(lab, MEMBER).run(line % "--return {}.out").stderr == ""
+def test_files_are_copied_to_and_from_the_hosts_own_directory(lab):
+    line = f"zmesh map --on {lab.hosts.address(2)} --transferfile {{}} --return {{}}.out 'cp {{}} {{}}.out' ::: 1.gz"
+    project = Project(lab, MEMBER)
+    assert project.run(line).stderr == ""
+    assert project.files()["work/1.gz.out"][1] == project.files()["work/1.gz"][1]
+    assert project.on(2, f"ls {project.path}").split() == ["1.gz", "1.gz.out"]
 
 
 def test_a_mesh_without_cpus_runs_the_jobs_on_the_callers_node():
     with Cluster(1, cpus=0) as cluster:
         cluster.up(0)
         assert Project(cluster, MEMBER).run("zmesh map echo ::: a").stdout == "a\n"
-
-
-@pytest.mark.expects_warnings("map.host_left_out", "map.running_here")
-def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs_the_jobs_itself(lab):
-    project, line = Project(lab, CLIENT), "zmesh map 'cat {}; hostname' ::: settings.ini"
-    done = project.run(line)
-    assert done.stdout == "rate\nhost-3\n"
-    assert "leaving out host-0, host-1, host-2, where settings.ini is missing" in done.stderr
-    project.on(1, f"mkdir -p {project.path}; echo own > {project.path}/settings.ini")
-    done = project.run(line)
-    assert done.stdout == "own\nhost-1\n"
-    assert "is not shared" not in done.stderr
-    done = project.run(f"echo new > settings.ini; {line}")
-    assert done.stdout == "new\nhost-3\n"
-    assert "leaving out host-1, where settings.ini is older than here" in done.stderr
-
-
-@pytest.mark.expects_warnings("map.host_left_out", "map.running_here", "map.unshared_directory")
-def test_a_client_retries_failed_jobs_where_their_files_are(lab):
-    project, retry = Project(lab, CLIENT), "zmesh map -k --joblog ../log --retry-failed"
-    for command, hosts in [
-        ("hostname; cat ./{} {}.extra", {"host-3"}),  # only the client has these files
-        (f"hostname; : {{#}}; cat {lab.hosts.config_home}/extra", {"host-0", "host-1", "host-2"}),
-    ]:
-        assert project.run(f"zmesh map --joblog ../log '{command}' ::: settings.ini").returncode == 1
-        extra = "settings.ini.extra" if "host-3" in hosts else f"{lab.hosts.config_home}/extra"
-        done = project.run(f"echo extra > {extra}; {retry}")
-        assert done.returncode == 0, done.stderr
-        host, *words = done.stdout.split()
-        assert (host in hosts, words) == (True, ["rate"] * ("host-3" in hosts) + ["extra"]), done.stdout
-        assert project.run(retry).stdout == ""
 
 
 def test_jobs_get_all_variables_except_those_of_the_machine_and_credentials(lab):
@@ -279,80 +172,29 @@ def test_exec_restricts_no_threads_and_causes_no_warnings(lab):
     assert (done.stdout, done.stderr) == ("rate\n\n", "")
 
 
-@pytest.mark.expects_warnings("map.host_left_out")
-def test_hosts_with_their_own_copy_are_used_until_a_job_names_a_file_that_differs_there(lab):
-    project = Project(lab, MEMBER)
-    for host in (1, 2):
-        project.on(host, f"mkdir -p {project.path}; cd {project.path}; {SETUP}")
-    done = project.run(f"zmesh map '{meeting(lab, 3)}; zcat {{}} | wc -l; hostname' ::: *.gz > counts; sort -u counts")
-    assert done.stdout.split() == [*"123456", "host-0", "host-1", "host-2"]
-    assert not done.stderr
-    project.on(2, f"echo other | gzip > {project.path}/1.gz")
-    done = project.run(f"zmesh map '{meeting(lab, 2)}; zcat {{}} | wc -l; hostname' ::: *.gz | sort -u")
-    assert done.stdout.split() == [*"123456", "host-0", "host-1"]
-    assert "leaving out host-2, where" in done.stderr
-    assert "leaving out host-1, host-2" in project.run(LINES["outputs"]).stderr
-    assert len([name for name in project.files() if "/out" in name]) == 6
-
-
-@pytest.mark.parametrize(
-    ("setup", "command"),
-    [
-        ("mkdir .real; ln -s .real data; echo {} > data/a.txt", "cat data/a.txt"),
-        ("echo . ./helper.sh > run.sh; echo echo {} > helper.sh", "sh run.sh"),
-    ],
-)
-@pytest.mark.expects_warnings("map.host_left_out")
-def test_an_own_copy_is_not_used_for_linked_files_or_with_an_outdated_script(lab, setup, command):
-    project = Project(lab, MEMBER)
-    project.run(setup.format("here"))
-    for host in (1, 2):
-        project.on(host, f"mkdir -p {project.path}; cd {project.path}; {setup.format('elsewhere')}")
-    done = project.run(f"zmesh map -N0 '{command}' ::: 1 2 3 4 5 6")
-    assert done.stdout.split() == ["here"] * 6
-    assert "leaving out host-1, host-2" in done.stderr
-
-
-def test_a_node_that_does_not_respond_to_the_survey_is_left_out(lab):
-    code = f"""
-from zmesh_cli.map import hosts
-hosts.SURVEY_TIMEOUT_S = 0.1
-node = next(node for node in zmesh.nodes() if node["NodeManagerHostname"] == "host-2")
-os.kill({lab.pid(2)}, signal.SIGSTOP)
-try:
-    print(json.dumps([host.problem for host in hosts.survey([node], "/").values()]))
-finally:
-    os.kill({lab.pid(2)}, signal.SIGCONT)
-"""
-    assert lab.ask(MEMBER, code) == ["the node did not respond within 0.1 s"]
-
-
-@pytest.mark.expects_warnings("map.host_left_out")
-def test_a_host_that_joins_during_a_run_is_checked_too():
+def test_a_host_that_joins_during_a_run_gets_the_directory_too():
     with Cluster(2) as cluster:
         cluster.up(0)
         project = Project(cluster, MEMBER)
-        line = "zmesh map -k 'touch began; until [ -e go ]; do sleep 0.05; done; zcat {} | wc -l' ::: *.gz 2> err"
+        line = "zmesh map -k 'touch began $(hostname); until [ -e go ]; do sleep 0.05; done; zcat {} | wc -l' ::: *.gz"
         run = cluster.hosts.popen(
             0, ["bash", "-c", line], env=project.env, cwd=project.path, stdout=subprocess.PIPE, text=True
         )
         until(lambda: "work/began" in project.files())
         join(cluster, 1)
-        until(lambda: b"leaving out host-1" in project.files()["work/err"][1])
+        until(lambda: "work/host-1" in project.files())
         project.run("touch go")
         assert run.communicate(timeout=60)[0].split() == list("123456")
 
 
-@pytest.mark.expects_warnings("map.host_left_out", "map.rerun")
+@pytest.mark.expects_warnings("map.rerun")
 def test_jobs_move_on_if_a_remaining_host_dies():
     with Cluster(3) as cluster:
         cluster.start()
         project = Project(cluster, MEMBER)
-        project.on(2, f"touch {project.top}")
         dies = f"[ $(hostname) = host-1 -a {{}} -gt 4 ] && kill -9 {cluster.pid(1)} && sleep 60"
         done = project.run(f"seq 16 | zmesh map --wd . -k '{PAUSE}; {dies}; echo {{}}'")
         assert (done.stdout.split(), done.returncode) == ([str(n) for n in range(1, 17)], 0), done.stderr
-        assert "leaving out host-2" in done.stderr
         assert "rerunning job" in done.stderr
 
 

@@ -209,7 +209,7 @@ def test_ten_percent_packet_loss_loses_no_task_or_member(three: Cluster) -> None
     assert all(len(three.living(host)) == 3 for host in range(3))
 
 
-def test_files_next_to_a_script_are_sent_to_a_host_that_lacks_them(shared_cluster: Cluster) -> None:
+def test_files_next_to_a_script_reach_a_host_that_lacks_them(shared_cluster: Cluster) -> None:
     code = """
 import beside, traceback
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
@@ -232,8 +232,7 @@ except ModuleNotFoundError as error:
     assert done.returncode == 0, done.stderr
     (here, there), trace = json.loads(done.stdout)
     assert here == [7, 8, "some data", "/tmp/job"]
-    assert there[:3] == here[:3]
-    assert there[3].startswith(shared_cluster.hosts.home(2))
+    assert there == here
     assert trace.count("on the host host-2") == 1
 
 

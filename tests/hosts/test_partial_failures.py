@@ -82,7 +82,7 @@ def test_doctor_reports_that_the_host_no_longer_has_the_ip_address_of_its_node()
         assert f"{cluster.hosts.address(0)}, which this host no longer has" in done.stdout
 
 
-@pytest.mark.parametrize("rate_there", [pytest.param(1, marks=pytest.mark.expects_warnings("files.only_on_host")), 2])
+@pytest.mark.parametrize("rate_there", [1, 2])
 def test_tasks_see_the_drivers_files_even_if_their_host_has_different_files_at_that_path(rate_there):
     with Cluster(2) as cluster:
         cluster.start()
@@ -91,15 +91,14 @@ def test_tasks_see_the_drivers_files_even_if_their_host_has_different_files_at_t
         shell(cluster, 1, "echo large >/tmp/job/lab/local")
         code = f"""{PREAMBLE}{FIREWALL}
 import lab.rates
-read = zmesh.remote(lambda: [lab.rates.RATE, open("data").read(), open("lab/local").read(), os.getcwd() == "/tmp/job"])
+read = zmesh.remote(lambda: [lab.rates.RATE, open("data").read(), os.path.exists("lab/local"), os.getcwd()])
 print(json.dumps(zmesh.get(read.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=False)).remote())))
 """
         done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", sys.executable, "-c", code])
-        assert json.loads(done.stdout or "0") == [2, "RATE = 2\n", "large\n", rate_there == 2], done.stderr
-        assert ("a task found /tmp/job/lab/local" in done.stderr) == (rate_there == 1)
+        assert json.loads(done.stdout or "0") == [2, "RATE = 2\n", False, "/tmp/job"], done.stderr
 
 
-def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_refused():
+def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_replaced():
     with Cluster(2) as cluster:
         cluster.start()
         for host in range(2):
@@ -107,11 +106,10 @@ def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_re
         code = f"""{PREAMBLE}{FIREWALL}
 import same, rates
 rate = zmesh.remote(lambda: rates.RATE)
-zmesh.get(rate.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=False)).remote())
+print(zmesh.get(rate.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=False)).remote()))
 """
         done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", "PYTHONPATH=/tmp/lib", sys.executable, "-c", code])
-        assert done.returncode == 1
-        assert "/tmp/lib/rates.py on " in done.stderr
+        assert done.stdout == "0\n", done.stderr
 
 
 def test_an_outdated_copy_of_a_jobs_script_on_a_remote_host_is_reported():

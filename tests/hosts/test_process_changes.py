@@ -55,10 +55,7 @@ def test_the_page_lists_every_change_of_a_process():
         project = Project(start(cluster), {"process_state.py": pathlib.Path(process_state.__file__).read_text()})
         project.run(PROGRAM)
         changes = json.loads(project.files()["changes.json"])
-    assert all("builtins.open" in changes[role] for role in ("driver", "remote worker"))
-    of_workers, for_files = listed("In workers"), listed("File functions")
-    known = {"driver": listed("In your program") | for_files, "local worker": of_workers}
-    known |= dict.fromkeys(("remote worker", "replica"), of_workers | for_files)
+    known = {"driver": listed("In your program")} | dict.fromkeys(changes.keys() - {"driver"}, listed("In workers"))
     unlisted = {
         (role, name): pair for role in changes for name, pair in changes[role].items() if name not in known[role]
     }

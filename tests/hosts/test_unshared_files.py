@@ -82,7 +82,6 @@ print(json.dumps(list(found.values())))
     assert found == [[sum(range(60_000))] * 5 + [60_000, 5]] * 2
 
 
-@pytest.mark.expects_warnings("files.written_outside")
 def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
     found, errors = run("""
 from zmesh.data._engine.formats import sent_files
@@ -112,7 +111,6 @@ print(json.dumps([small, large]))
     assert "is missing on the host host-1" in missing
 
 
-@pytest.mark.expects_warnings("files.written_outside")
 def test_a_dataset_that_runs_on_another_host_reads_the_programs_files(run):
     found, _ = run("""
 from zmesh.data._engine.formats import sent_files
@@ -150,7 +148,6 @@ print(json.dumps([*found, dataset.sum("id"), len(sent_files._stored) - count]))
     assert found == [4950] * 6 + [1, 32, 1, 32, 32, 32, 0]
 
 
-@pytest.mark.expects_warnings("files.written_outside")
 def test_trials_run_where_the_experiment_directory_cannot_be_created(run):
     found, errors = run("""
 from zmesh import tune
@@ -171,7 +168,6 @@ print(json.dumps(found))
     assert "notes.txt" not in errors
 
 
-@pytest.mark.expects_warnings("files.written_outside")
 def test_an_old_database_does_not_make_the_experiment_directory_pass_for_shared(run):
     found, _ = run("""
 from zmesh import tune

@@ -35,7 +35,6 @@ def expected(model, tmp_path_factory):
     return results_of(Project(tmp_path_factory.mktemp("plain"), "one host"), "plain", *STEPS)
 
 
-@pytest.mark.expects_warnings("files.several_versions")
 @pytest.mark.parametrize("place", PLACES)
 def test_two_runs_in_one_directory_have_the_plain_results(model, expected, tmp_path, place):
     project = Project(tmp_path, place, **model[1])
@@ -70,15 +69,10 @@ zmesh.init(num_cpus=2)
 """
 
 
-@pytest.mark.expects_warnings("files.not_sent")
-@pytest.mark.parametrize(
-    "use",
-    ["serve.run(serve.deployment(Model).bind(), route_prefix=None)", "zmesh.data.range(1).map_batches(Model).take()"],
-    ids=["serve", "data"],
-)
-def test_an_error_names_the_model_folder_that_was_not_sent(model, tmp_path, use):
+def test_a_dataset_loads_a_large_model_folder_and_serve_names_the_remedy(model, tmp_path):
     project = Project(tmp_path, "laptop", **model[1])
     shutil.copytree(model[0], project.path / "my-model")
-    error = project.run(LOADER + use, status=1).stderr
-    assert "my-model was not sent" in error, error
+    project.run(LOADER + "zmesh.data.range(1).map_batches(Model).take()")
+    error = project.run(LOADER + "serve.run(serve.deployment(Model).bind(), route_prefix=None)", status=1).stderr
+    assert "is not in the snapshot" in error, error
     assert "working_dir" in error

@@ -10,7 +10,8 @@ import zmesh
 from tests.saved_as import saved_in_every_way
 from zmesh._options import archives
 from zmesh._options.ignore_files import IGNORE_FILES
-from zmesh._runtime.files.sending import selection
+from zmesh._runtime.files import modules
+from zmesh._runtime.share import settings
 from zmesh.exceptions import ConfigError
 
 FILES = ["a", "b.log", "B.LOG", "#a#", "!a", "a b", "a ", "[a]", "a*", "a-1", "]", "a\\b", ".env"]
@@ -67,7 +68,7 @@ def test_a_damaged_ignore_file_lets_nothing_travel(tmp_path):
     make(tmp_path, {"main.py": "", ".gitignore": "main.py".encode("utf-16")[:-1]})
     with pytest.raises(ConfigError, match=r"\.gitignore, line 1"):
         packed(tmp_path)
-    assert selection.files_beside(str(tmp_path), [str(tmp_path / "main.py")]) == []
+    assert sent_modules(tmp_path, ["main.py"]) == []
 
 
 def test_a_zmeshignore_replaces_the_gitignore_files_below_it(tmp_path):
@@ -83,11 +84,17 @@ def test_a_link_does_not_reveal_what_is_excluded(tmp_path):
     assert {os.path.basename(name) for name in packed(tmp_path)} == {"public"}
 
 
-def test_an_excluded_module_does_not_travel_from_a_large_directory(tmp_path, monkeypatch):
+def sent_modules(root, imported):
+    names = {str(root / name): name.removesuffix(".py").replace("/", ".") for name in imported}
+    selection = modules.Selection(settings.describe([], [str(root)]), [str(root)], names)
+    return [os.path.relpath(file.path, root) for file in selection.files]
+
+
+def test_only_imported_modules_travel_from_a_large_directory_and_excluded_ones_never(tmp_path, monkeypatch):
     make(tmp_path, {"a.py": "", "b.py": "", "local/keys.py": "", ".gitignore": "local/"})
-    monkeypatch.setattr(selection, "BESIDE_FILES_MAX", 1)
-    loaded = [str(tmp_path / name) for name in ("a.py", "local/keys.py")]
-    assert [file.name for file in selection.files_beside(str(tmp_path), loaded)] == ["a.py"]
+    assert sent_modules(tmp_path, ["b.py", "local/keys.py"]) == ["a.py", "b.py"]
+    monkeypatch.setattr(modules, "FILES_MAX", 0)
+    assert sent_modules(tmp_path, ["b.py", "local/keys.py"]) == ["b.py"]
 
 
 def test_a_rayignore_adds_to_the_gitignore(tmp_path):
@@ -95,14 +102,10 @@ def test_a_rayignore_adds_to_the_gitignore(tmp_path):
     assert packed(tmp_path) == {"c"}
 
 
-@pytest.mark.parametrize("limit", ["PACKAGE_BYTES_MAX", "BESIDE_BYTES_MAX", "BESIDE_FILES_MAX"])
 @pytest.mark.expects_warnings("files.rayignore")
-def test_without_rays_semantics_a_rayignore_applies_only_if_the_files_do_not_fit(tmp_path, monkeypatch, caplog, limit):
+def test_without_rays_semantics_a_rayignore_applies_only_if_the_files_do_not_fit(tmp_path, monkeypatch, caplog):
     def listed(*, as_ray):
-        if limit == "PACKAGE_BYTES_MAX":
-            files = archives.files_of(str(tmp_path), module=False, as_ray=as_ray)
-        else:
-            files = selection.files_beside(str(tmp_path), [], as_ray=as_ray)
+        files = archives.files_of(str(tmp_path), module=False, as_ray=as_ray)
         return {file.name for file in files if not file.name.endswith("ignore")}
 
     make(tmp_path, {"main.py": "", "d/.rayignore": "data"})
@@ -111,7 +114,7 @@ def test_without_rays_semantics_a_rayignore_applies_only_if_the_files_do_not_fit
     assert (listed(as_ray=True), caplog.text) == ({"main.py"}, "")
     assert listed(as_ray=False) == listed(as_ray=False) == {"main.py", "d/data"}
     assert ["'d/data', are sent to workers" in message for message in caplog.messages] == [True]
-    monkeypatch.setattr(selection if "BESIDE" in limit else archives, limit, 1 if limit == "BESIDE_FILES_MAX" else 50)
+    monkeypatch.setattr(archives, "PACKAGE_BYTES_MAX", 50)
     assert listed(as_ray=False) == {"main.py"}
 
 

@@ -167,32 +167,9 @@ EXPECTED_FAILURES = {
         "tests/data/test_failed_writes.py::test_overwrite_works_on_a_custom_filesystem",
     ),
 }
-# The shell pipelines and tests whose jobs read files that only the program's host has.
-WITH_LOCAL_INPUTS = tuple(
-    f"{PIPELINE}[{start}"
-    for start in (
-        "ls logs/",
-        "zmesh map -k --tag 'zcat",
-        "find texts",
-        'zmesh map "tr a-z',
-        "zmesh map -k --pipepart",
-        "zmesh map --joblog log2",
-    )
-)
-WITH_LOCAL_INPUTS += (
-    "tests/cli/test_like_parallel.py::test_output_and_exit_code_match_gnu_parallel[-k --pipepart",
-    "tests/cli/test_map.py::test_parent_directory_argument_cannot_escape",
-    "tests/cli/test_map.py::test_pipepart_option_repeats_the_header",
-    "tests/cli/test_map.py::test_resume_refuses_other_blocks",
-)
 # {warning: how the IDs of the tests begin that rightly get it, but only on separate hosts}
 EXPECTED_WARNINGS = {
-    "files.conflict": ("tests/separate/test_programs.py::test_guide[docs/guides/integrations.md]",),
     "data.skipped_rows": (f"{EXAMPLE}[data_images]",),  # it shows a corrupt file
-    "map.files_left": (f"{PIPELINE}[zmesh map -k --pipe --header", f"{PIPELINE}[zmesh map -k --timeout"),
-    "map.host_left_out": WITH_LOCAL_INPUTS,
-    "map.running_here": WITH_LOCAL_INPUTS,
-    "files.invalid_path": ("tests/cli/test_map.py::test_jobs_run_in_a_directory_whose_name_is_not_utf8",),
     "train.restart": (f"{EXAMPLE}[train_restart]",),  # it kills a rank
 }
 # The modules that start no mesh, so that the hosts make no difference to them.

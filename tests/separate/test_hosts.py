@@ -5,8 +5,6 @@ import socket
 import subprocess
 import sys
 
-import pytest
-
 import zmesh
 from tests.until import until
 
@@ -17,8 +15,8 @@ class Probe:
         return socket.gethostname(), os.environ["HOME"], os.path.exists(path)
 
 
-@pytest.mark.expects_warnings("files.not_sent")
-def test_a_private_node_is_replaced_by_hosts_that_share_nothing(tmp_path, separate_hosts, request):
+def test_a_private_node_is_replaced_by_hosts_that_share_nothing(tmp_path, separate_hosts, request, monkeypatch):
+    monkeypatch.setenv("ZMESH_PER_HOST", "/")
     with zmesh.init("local", num_cpus=2) as context:
         assert bool(context["relay"]) == (request.config.option.separate_hosts == "client")
         assert zmesh.cluster_resources()["CPU"] == 2

@@ -2,9 +2,7 @@
 
 import contextlib
 import json
-import os
 import random
-import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from urllib.error import HTTPError
@@ -84,6 +82,8 @@ def test_an_updated_application_responds_like_a_fresh_deployment(tmp_path, seed)
             else:
                 settings[key] = rng.choice(CHOICES[key])
         deploy("updated", tmp_path, **settings)
+        if step and set(files) & set(changes) and set(changes) - set(files):  # an option alone may keep the replicas
+            deploy("updated", tmp_path, **settings)
         if rng.random() < 0.25:
             failure = rng.choice([{"argument": 0}, {"user_config": {"a": 9, "invalid": 1}}])
             with pytest.raises(ZeroDivisionError):
@@ -106,12 +106,12 @@ def test_replicas_are_kept_only_if_just_an_option_changes(tmp_path, monkeypatch)
     assert pid() != pid(user_config=1)
 
 
-def test_a_config_file_keeps_the_replicas_until_the_version_changes():
-    def pid(version):
-        application = {"import_path": f"{__name__}:Process", "deployments": [{"name": "Process", "version": version}]}
+def test_a_config_file_keeps_the_replicas_only_if_just_an_option_changes():
+    def pid(**options):
+        application = {"import_path": f"{__name__}:Process", "deployments": [{"name": "Process", **options}]}
         return serve.run_many(schema.read({"applications": [application]})[1])[0].pid.remote().result()
 
-    assert pid("1") == pid("1") != pid("2")
+    assert pid() != pid() == pid(user_config=1) != pid(user_config=2, version="2")
 
 
 def test_a_real_deployment_replaces_one_in_local_testing_mode():
@@ -248,7 +248,7 @@ def test_a_rollback_replaces_a_replica_even_if_both_do_not_fit(tmp_path):
     assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1}
 
 
-def test_changing_a_file_that_the_lifespan_read_replaces_the_replicas(tmp_path):
+def test_deploying_again_reloads_the_files(tmp_path):
     from starlette.applications import Starlette
     from starlette.responses import PlainTextResponse
     from starlette.routing import Route
@@ -263,9 +263,9 @@ def test_changing_a_file_that_the_lifespan_read_replaces_the_replicas(tmp_path):
 
     app = Starlette(routes=[Route("/", lambda request: PlainTextResponse(request.state.weights))], lifespan=lifespan)
     deployment = serve.deployment(app)
-    for replicas, weights in enumerate([b"old", b"newer"], start=1):
+    for weights in b"old", b"newer":
         (tmp_path / "weights").write_bytes(weights)
-        serve.run(deployment.options(num_replicas=replicas).bind())
+        serve.run(deployment.options(num_replicas=2).bind())
         for _ in range(8):
             with urlopen(f"{serve.address()}/", timeout=60) as response:
                 assert response.read() == weights
@@ -300,22 +300,6 @@ def test_requests_are_rejected_if_reconfigure_pauses_them_too_long(tmp_path):
         finally:
             marker.unlink()
     assert update.result().remote().result() == "new"
-
-
-def test_a_replica_that_does_not_check_its_files_in_time_is_replaced(monkeypatch):
-    pid = serve.run(Process.bind()).pid.remote().result()
-    monkeypatch.setattr("zmesh.serve._deploy._OUTDATED_TIMEOUT_S", 0.1)
-    check = serve._deploy._has_outdated_replica
-
-    def check_while_stopped(known):
-        os.kill(pid, signal.SIGSTOP)
-        try:
-            return check(known)
-        finally:
-            os.kill(pid, signal.SIGCONT)
-
-    monkeypatch.setattr("zmesh.serve._deploy._has_outdated_replica", check_while_stopped)
-    assert serve.run(Process.options(user_config=1).bind()).pid.remote().result() != pid
 
 
 @pytest.mark.expects_warnings("serve.removed_setting")

@@ -1,25 +1,29 @@
 """What libraries and commands ask about shared directories. `zmesh map` imports this, so keep it light."""
 
+import os
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from zmesh._api.connection import auto_init, is_initialized
-from zmesh._runtime.share.settings import is_below
+from zmesh._runtime.share.settings import Share
 from zmesh._runtime.share.worker import shared
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.object_ref import ObjectRef, ObjectRefGenerator
 
 
-def directories() -> list[str]:
-    """Return the absolute paths of the directories that this program shares with all hosts."""
-    share = shared.share or (auto_init().environments.share if is_initialized() else None)
-    return [*share.roots, *share.aliases] if share else []
+def _share() -> Share | None:
+    return shared.share or (auto_init().environments.share if is_initialized() else None)
 
 
 def is_shared(path: str) -> bool:
     """Return whether this program shares an absolute path with all hosts."""
-    return any(is_below(path, top) for top in directories())
+    return (share := _share()) is not None and share.contains(path)
+
+
+def is_named(path: str) -> bool:
+    """Return whether an absolute path is in a directory that the user has named for sharing."""
+    return (share := _share()) is not None and bool(share.named) and share.is_named(os.path.realpath(path))
 
 
 def locate(path: str) -> str:

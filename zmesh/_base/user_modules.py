@@ -3,7 +3,6 @@
 import functools
 import os
 import sys
-from types import FrameType
 
 _ZMESH = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
 _ENVIRONMENT = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
@@ -29,11 +28,6 @@ def is_user_file(path: str) -> bool:
 def is_python_or_zmesh(package: str) -> bool:
     """Return whether a top-level module or package is zmesh, or belongs to the standard library."""
     return package in sys.stdlib_module_names or package == "zmesh"
-
-
-def package_of(frame: FrameType) -> str:
-    """Return the top-level module or package whose code a frame runs."""
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def is_zmesh_module(module: str) -> bool:

@@ -304,30 +304,12 @@ def test_request_to_end_a_job_is_acknowledged_after_all_its_workers_exit(host: H
     host.core.check()
 
 
-@pytest.mark.parametrize("root", [b"/project", b""])
-@pytest.mark.parametrize("has_written", [True, False])
-@pytest.mark.parametrize("is_killed", [True, False])
-def test_host_is_busy_while_a_live_program_has_files_to_fetch(
-    host: Host, root: bytes, has_written: bool, is_killed: bool
-) -> None:
-    (worker,) = attached(host)
-    host.core.host.has_task_files = lambda copy: has_written and is_killed and copy == b"/copy"
-    last = [] if is_killed else [m.CopyEvent.WRITTEN] * has_written + [m.CopyEvent.CLOSED]
-    for event in (m.CopyEvent.OPENED, *last):
-        host.core.receive(worker, m.CopyReport(event, "host", b"/copy", root), host.now)
-    host.demand(0)
-    host.core.worker_ended(worker, 0, host.now, "", "")
-    assert host.core.status.load()["busy"] == 1 + (has_written and bool(root))  # the driver itself counts too
-    host.core.client_ended(DRIVER, host.now)
-    assert host.core.status.load()["busy"] == 0
-
-
 @pytest.mark.parametrize("is_fetched", [True, False])
 def test_host_is_busy_until_the_files_of_a_command_are_fetched_or_a_day_has_passed(
     host: Host, is_fetched: bool
 ) -> None:
     (worker,) = attached(host)
-    host.core.receive(worker, m.CopyReport(m.CopyEvent.JOB_STARTED, "", b"/copy", b""), host.now)
+    host.core.receive(worker, m.JobFiles(b"/copy"), host.now)
     host.pass_time(30 * 3600)
     host.core.host.has_job_files = lambda copy: copy == b"/copy"
     host.demand(0)

@@ -34,22 +34,15 @@ def outcome(process):
     return process.returncode, output.strip(), errors.splitlines()
 
 
-def test_hosts_that_cannot_mount_are_left_out_unless_they_share_the_directory():
-    with Machines(NO_FUSE, FULL, start=False) as lab:
-        lab.up(1)
-        status, _, errors = outcome(lab.program(USE_ALL))
-        assert status == 1
-        assert "no host can see the shared directories. On host-1, this account may not open /dev/fuse" in errors[-1]
-        lab.up(2)
-        status, hosts, errors = outcome(lab.program(USE_ALL))
-        assert (status, hosts, len(errors)) == (0, "host-2", 1), errors
-        assert "/dev/fuse" in errors[0]
-        assert "cannot see the shared" in outcome(lab.program("error_on(1, read, 'main.py')"))[1]
+def test_hosts_that_cannot_mount_take_part_and_use_a_directory_that_they_share():
+    with Machines(NO_FUSE, FULL) as lab:
+        assert outcome(lab.program(USE_ALL)) == (0, "host-1 host-2", [])
         report = lab.check(0, "zmesh doctor || true")
         assert all(text in report for text in ("host-1: cannot mount", "host-2: can mount"))
         for machine in 0, 1:
             lab.as_root(machine, f"mkdir /mnt/nfs; mount --bind {lab.config_home} /mnt/nfs; chown me /mnt/nfs")
-        lab.check(0, f"cp {lab.project(USE_ALL)}/main.py /mnt/nfs")
+        program = lab.project(USE_ALL + "    on(1, write, 'out', ''), read('out')")
+        lab.check(0, f"cp {program}/main.py /mnt/nfs")
         status, hosts, errors = outcome(lab.start(0, "python main.py", "/mnt/nfs", ZMESH_SHARE="."))
         assert (status, hosts, errors) == (0, "host-1 host-2", [])
 
@@ -180,7 +173,7 @@ def test_a_link_that_leaves_can_be_listed_and_examined_but_not_resolved(lab):
             assert "leaves the shared" in error_on(1, access, "data")
         assert "leaves the shared" in error_on(1, read, "file")
     """
-    before = "mkdir -p ~/datasets; echo x >~/datasets/in; ln -s ~/datasets data; ln -s ~/datasets/in file"
+    before = "mkdir -p ~/.datasets; echo x >~/.datasets/in; ln -s ~/.datasets data; ln -s ~/.datasets/in file"
     finish(lab.program(program, before=before))
 
 

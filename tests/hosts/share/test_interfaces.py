@@ -1,4 +1,4 @@
-"""Every interface sees the shared directories, twice in a row, and without a word."""
+"""Every interface sees the program's directory with no setting, twice in a row, and without a word."""
 
 import pytest
 
@@ -36,7 +36,7 @@ PROGRAMS = {
     """,
     "runtime environments": """
         for runtime_env in {"working_dir": "."}, {"env_vars": {"PYTHONHASHSEED": "1"}}:
-            with zmesh.init(runtime_env=runtime_env, share=[Path.cwd()]):
+            with zmesh.init(runtime_env=runtime_env):
                 check(zmesh.map(convert, "abcd"))
     """,
     "joblib and dask": """
@@ -88,16 +88,16 @@ PROGRAMS = {
 def test_interface(lab, name):
     directory = lab.project(COMMON + PROGRAMS[name])
     for _ in range(2):
-        lab.check(0, f"{FILES}; python main.py", directory, ZMESH_SHARE="~/work")
+        lab.check(0, f"{FILES}; python main.py", directory)
 
 
 def test_shell_jobs(lab):
     script = f"""{FILES}
         ln -s $PWD ~/entered; cd ~/entered
         mkdir bin; echo 'tr a-z A-Z' >bin/upper; chmod +x bin/upper; PATH=$PWD/bin:$PATH
-        ls in | zmesh map --share . 'upper <in/{{}} >out/{{}}; hostname >>hosts'
+        ls in | zmesh map 'upper <in/{{}} >out/{{}}; hostname >>hosts'
         echo 'def read(name): return open(f"out/{{name}}").read()' >tools.py
-        ls out | ZMESH_SHARE=. zmesh map -k --call tools:read
+        ls out | zmesh map -k --call tools:read
         grep -c 'host-[12]' hosts
     """
     assert lab.check(0, script, lab.project()).split() == [*"ABCD", "4"]
@@ -129,12 +129,12 @@ def test_a_job_shares_the_directories_of_its_host(lab):
 
 
 @pytest.mark.parametrize("runtime_env", [None, {"working_dir": "."}])
-def test_a_detached_actor_keeps_a_copy(lab, runtime_env):
+def test_a_detached_actor_keeps_a_snapshot(lab, runtime_env):
     create = f"""
         import reader
         zmesh.init(runtime_env={runtime_env})
         actor = zmesh.remote(reader.Reader).options(name="reader", lifetime="detached").remote()
-        assert "outlive the program" in error_on(0, zmesh.get, actor.read.remote("/mnt/absent"))
+        assert {bool(runtime_env)} or "outlive" in error_on(0, zmesh.get, actor.read.remote(__file__))
     """
     module = "printf 'class Reader:\\n def read(self, name): return open(name).read()' >reader.py"
     finish(lab.program(create, before=f"{FILES}; {module}"))
@@ -146,7 +146,7 @@ def test_a_detached_actor_keeps_a_copy(lab, runtime_env):
     finish(lab.program(use))
 
 
-def test_serve_keeps_a_copy(lab):
+def test_serve_keeps_a_snapshot(lab):
     deploy = """
         import reader
         from zmesh import serve

@@ -167,7 +167,6 @@ def test_serialized_remote_function_includes_its_working_dir_package(
     assert zmesh.get(submits.remote([own]))[0] == "some data"
 
 
-@pytest.mark.expects_warnings("files.left_on_host")
 def test_shared_working_dir_files_are_read_only(start: Callable[..., None], tree: pathlib.Path) -> None:
     @zmesh.remote
     def writes() -> int:
@@ -392,7 +391,6 @@ def test_local_mode_applies_and_restores_the_runtime_env(
             del sys.modules[name]
 
 
-@pytest.mark.expects_warnings("files.left_on_host")
 def test_files_that_tasks_create_are_visible_only_to_their_job(start, tree):
     listing = zmesh.remote(lambda: sorted(os.listdir()))
     for _ in range(2):

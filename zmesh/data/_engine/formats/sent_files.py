@@ -74,10 +74,10 @@ class Original(NamedTuple):
         Raises:
             ConfigError: They were not stored. Unlike an OSError, that is never skipped as a corrupt file.
         """
-        if (mounted := internal.locate(self.path)) != self.path:
-            return pa.OSFile(mounted)
         if self.content is not None:
             return pa.BufferReader(api.get(self.content))
+        if (mounted := internal.locate(self.path)) != self.path:
+            return pa.OSFile(mounted)
         problem = "is missing"
         with contextlib.suppress(OSError):
             problem = "is older" if os.path.getsize(self.path) == self.status.st_size else "has another size"
@@ -128,7 +128,7 @@ def capture_file(path: str, *, is_source_small: bool) -> Original | None:
 
 
 def _capture(path: str, status: os.stat_result, has_contents: bool) -> Original | None:
-    has_contents = has_contents and not internal.is_shared(path)
+    has_contents = has_contents and not internal.is_named(path)  # a host's snapshot may lack other shared files
     try:
         return Original(path, status, *_store(path, status)) if has_contents else Original(path, status)
     except OSError:

@@ -1,0 +1,93 @@
+"""A host that cannot mount has a read-only snapshot. A task gets the right files there, or fails."""
+
+import pytest
+
+from tests.hosts.share.machines import FULL, NO_FUSE, Machines, finish
+
+pytestmark = pytest.mark.slow
+
+FILES = """
+    mkdir in ignored large; printf a >in/a; ln -s in/a link; echo X = 1 >helper.py; touch ignored/b .env
+    echo ignored >.gitignore; head -c 20000000 /dev/zero >large/c
+"""
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with Machines(NO_FUSE, FULL) as machines:
+        yield machines
+
+
+def run(lab, program):
+    finish(lab.program(program, before=FILES, share=""))
+
+
+def test_tasks_read_the_files_without_a_word(lab):
+    program = """
+        import helper
+        def look():
+            beside = read(Path(helper.__file__).parent / "link")
+            return beside, sorted(os.listdir("in")), os.stat("in/a").st_mtime_ns, os.path.exists("absent")
+        assert on(1, look) == look()
+        assert sorted(on(1, os.listdir)) == [".gitignore", "helper.py", "ignored", "in", "large", "link", "main.py"]
+        write("in/a", "b")
+        assert on(1, read, "in/a") == "b"
+    """
+    run(lab, program)
+
+
+def test_a_write_an_omitted_file_and_a_changed_one_fail_the_task(lab):
+    program = """
+        assert "working_dir" in error_on(1, write, "out", "")
+        assert "/dev/fuse" in error_on(1, os.system, "echo >out 2>/dev/null")
+        assert "16 MiB" in error_on(1, glob.glob, "large/*")
+        assert "ignored files" in error_on(1, os.path.exists, "ignored/b")
+        with zmesh.Executor(1, options={"resources": {"h1": 1}}) as executor:
+            assert executor.submit(read, "in/a").result() == "a"
+            write("in/a", "changed"), write("in/new", "")
+            for use, path in (read, "in/a"), (os.path.exists, "in/new"), (os.listdir, "in"):
+                assert "has changed since" in error_on(0, executor.submit(use, path).result)
+    """
+    run(lab, program)
+
+
+def test_a_working_dir_is_scratch_space_there_and_live_elsewhere(lab):
+    program = """
+        zmesh.init(runtime_env={"working_dir": ".", "excludes": ["large"]})
+        for host in 1, 2:
+            assert on(host, lambda: (write(f"out{host}", read("in/a")), read(f"out{host}"))[1]) == "a"
+        assert glob.glob("out*") == ["out2"]
+    """
+    run(lab, program)
+
+
+def test_a_pool_raises_if_nobody_has_fetched_the_error_of_a_refused_write(lab):
+    program = """
+        from zmesh.util.multiprocessing import Pool
+        pool = Pool(1, options={"resources": {"h1": 1}})
+        pool.apply_async(write, ["out", ""])
+        pool.close()
+        assert "read-only" in error_on(0, pool.join)
+    """
+    run(lab, program)
+
+
+def test_shell_jobs_read_there_and_fail_if_they_write(lab):
+    script = f"""{FILES}
+        zmesh map --on host-1 cat ::: in/a; echo
+        zmesh map --on host-1 'echo >out; true' ::: 1 2>errors || grep -c working_dir errors
+        zmesh map --on host-1 --trc {{}}.out 'cp {{}} {{}}.out' ::: in/a; cat in/a.out
+    """
+    assert lab.check(0, script, lab.project()).split() == ["a", "1", "a"]
+
+
+def test_datasets_read_and_write_beyond_the_snapshot(lab):
+    program = """
+        import zmesh.data
+        write("ignored/a.csv", "x\\n1\\n2\\n")
+        on_host = {"resources": {"h1": 1}}
+        rows = zmesh.data.read_csv("ignored/a.csv", ray_remote_args=on_host)
+        rows.write_parquet("out", ray_remote_args=on_host)
+        assert zmesh.data.read_parquet("out", ray_remote_args=on_host).sum("x") == 3
+    """
+    run(lab, program)
