@@ -602,13 +602,13 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         except TaskError as error:
             worker.locate()
             self._health.failed(worker.host, error)
-            self._refusals.add_if_of_files(original := _original(error))
+            self._refusals.add_if_refused(original := _original(error))
             call.future.set_exception(original)
         except BaseException as error:  # to unpickle the result runs user code
             if isinstance(error.__cause__, RemoteTraceback):  # the call raised it
                 worker.locate()
                 self._health.failed(worker.host, error)
-                self._refusals.add_if_of_files(error)
+                self._refusals.add_if_refused(error)
                 call.future.set_exception(_with_traceback(error, error))
             elif isinstance(error, TaskCancelledError) and id(ref) in withdrawn:  # else an argument was cancelled
                 self._requeue(call)
@@ -635,8 +635,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     def _fail_call(self, call: Call, error: ActorError, *, has_started: bool) -> None:
         """Fail a call whose worker has died. If no worker can start, fail all calls."""
         calls = [call]
-        may_have_run = has_started or getattr(error, "may_have_run", True) or self._killed
-        is_of_initializer = self._initializer is not None and getattr(error, "actor_init_failed", False)
+        may_have_run = has_started or getattr(error, "may_have_run", True) or self._initializer is not None
         if getattr(error, "actor_init_failed", False):
             with self._dispatch_lock:
                 self._broken = f"the initializer failed: {error}"
@@ -646,7 +645,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             if one.begin():
                 broken = standard.BrokenProcessPool(self._broken or str(error))
                 broken.__cause__ = error
-                if not (may_have_run or is_of_initializer):
+                if not (may_have_run or self._killed):
                     self._refusals.add(broken)
                 one.future.set_exception(broken)
 

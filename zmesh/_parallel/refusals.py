@@ -3,7 +3,14 @@
 from types import TracebackType
 
 from zmesh._base.tracebacks import is_refusal
-from zmesh.exceptions import MeshError, ObjectLostError, SerializationError, TaskCancelledError, TaskError
+from zmesh.exceptions import (
+    MeshError,
+    ObjectLostError,
+    RuntimeEnvError,
+    SerializationError,
+    TaskCancelledError,
+    TaskError,
+)
 
 ERRORS_MAX = 10_000
 
@@ -25,9 +32,9 @@ class Refusals:
         if isinstance(error, MeshError) and not is_of_call:
             self.add(error)
 
-    def add_if_of_files(self, error: BaseException) -> None:
-        """Like `add`, for an error that a call has raised: it counts if zmesh has refused the call a file."""
-        if is_refusal(error):
+    def add_if_refused(self, error: BaseException) -> None:
+        """Like `add`, for an error that a call has raised: it counts if zmesh has refused it a file or module."""
+        if is_refusal(error) or isinstance(error, RuntimeEnvError):
             self.add(error)
 
     def check(self) -> None:

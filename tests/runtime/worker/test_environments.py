@@ -170,7 +170,7 @@ def test_a_disk_error_is_reported_with_advice(root: pathlib.Path) -> None:
 
 def test_a_lock_file_that_is_deleted_during_the_wait_is_recreated(root: pathlib.Path) -> None:
     cache = Cache(str(root))
-    cache._open_root()
+    cache.open_root()
     fd = cache._lock("a.making", caches.fcntl.LOCK_EX)
     waiter = threading.Thread(target=lambda: cache.get("a", writes("x")))
     waiter.start()

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from zmesh import _system
 from zmesh._base import stamps, start
 from zmesh._options.limits import SHARE_VARIABLE, is_text
 from zmesh._wire.constraints import shares_directories
@@ -21,7 +22,7 @@ DIRECTORIES_MAX = 500  # that one program names
 SECRETS = (".env", ".env.*")  # these are hidden outside the directories that the user has named
 # Unless it is named, none of these is shared, nor what is in the second group. The rest of /usr counts as that too.
 _SYSTEM = ("/opt", "/private", "/run", "/usr/local/src", "/usr/src", "/var", "/var/lib", "/var/log")
-_SYSTEM_TREES = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/private/etc", "/proc", "/sbin", "/sys", "/System")
+_SYSTEM_TREES = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/private/etc", "/sbin", "/System")
 PLACEHOLDER_MODE = 0o1700  # marks an empty directory on a host that exists only to be mounted on
 
 
@@ -196,6 +197,8 @@ def is_project(path: str) -> bool:
     except (ConfigError, OSError):
         return False
     if status.st_mode & stat.S_IWOTH or real in _SYSTEM or any(is_below(real, top) for top in _SYSTEM_TREES):
+        return False
+    if f"{real}/".startswith(_system.KERNEL_DIRECTORIES):
         return False
     if is_below(real, "/usr") and not any(is_below(real, top) for top in ("/usr/src", "/usr/local/src")):
         return False
