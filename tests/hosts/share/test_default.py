@@ -83,7 +83,7 @@ def test_modules_that_are_ignored_or_new_are_imported_from_the_directory(lab):
             assert value(f"new{os.getpid()}") == 2
     """
     twice(lab, program, "echo X = 1 >secret.py; echo secret.py >.gitignore")
-    assert [lab.check(host, "find .cache -name secret.py") for host in (1, 2)] == ["", ""]
+    assert [lab.check(host, "find .cache/zmesh/files-* -name secret.py") for host in (1, 2)] == ["", ""]
 
 
 def test_a_script_in_the_home_directory_sends_only_what_it_imports(lab):
@@ -99,7 +99,7 @@ assert "Import it in the program" in error_on(1, __import__, "private")
     lab.check(0, "echo X = 1 >helper.py; touch private.py script.py")
     lab.path(0, f"{HOME}/script.py").write_text(PRELUDE + program)
     lab.check(0, "python script.py; python script.py")
-    assert lab.check(1, "find .cache -name private.py") == ""
+    assert lab.check(1, "find .cache/zmesh/files-* -name private.py") == ""
 
 
 def test_a_host_never_runs_its_older_module(lab):

@@ -31,7 +31,7 @@ def test_tasks_read_the_files_without_a_word(lab):
         assert on(1, look) == look()
         assert sorted(on(1, os.listdir)) == [".gitignore", "helper.py", "ignored", "in", "large", "link", "main.py"]
         write("in/a", "b")
-        assert on(1, read, "in/a") == "b"
+        assert zmesh.get(zmesh.remote(resources={"h1": 1})(read).remote("in/a")) == "b"
     """
     run(lab, program)
 

@@ -6,6 +6,7 @@ An index says what else the program's directories hold, so that an import need n
 
 import contextlib
 import importlib.util
+import itertools
 import json
 import linecache
 import os
@@ -13,7 +14,8 @@ import sys
 import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader, all_suffixes
+from importlib import machinery
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
@@ -94,10 +96,12 @@ class Code:
             return here
         return self.unpacked + path if path in self.index.directories else None
 
-    def _finder_of(self, entry: str) -> "_Finder":
-        if (directory := self._directories.get(os.path.normpath(entry))) is None:
-            raise ImportError("it is not a directory of the program")
-        return _Finder(self, directory)
+    def _finder_of(self, entry: str) -> "_Finder | FileFinder":
+        if (directory := self._directories.get(os.path.normpath(entry))) is not None:
+            return _Finder(self, directory)
+        if shared.contains(entry) and not is_installed(f"{entry}/") and os.path.isdir(entry):
+            return FileFinder(entry, *_LOADERS)
+        raise ImportError("it is not a directory of the program")
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Find a module that the program has imported. The host's own is used only if it has the same source."""
@@ -188,6 +192,20 @@ class _Loader(SourceFileLoader):
         return super().get_data(self._archived if path == self.path else path)
 
 
+class _LiveLoader(SourceFileLoader):
+    """Loads a module from a shared directory, and leaves no bytecode there."""
+
+    def set_data(self, path: str, data: Any, *, _mode: int = 0o666) -> None:
+        pass
+
+
+_LOADERS: list[tuple[Any, list[str]]] = [
+    (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
+    (_LiveLoader, machinery.SOURCE_SUFFIXES),
+    (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+]
+
+
 class _LateModules:
     """The last finder of `sys.meta_path`, for modules that were created in a shared directory after the archive.
 
@@ -225,10 +243,10 @@ def is_sent(module: ModuleType) -> bool:
 
 def _find_file(name: str, directory: str) -> ModuleSpec | None:
     stem = os.path.join(directory, name.rpartition(".")[2])
-    suffixes = sorted(all_suffixes(), key=lambda suffix: suffix.startswith(".py"))  # extension modules come first
-    paths = (start + suffix for start in (f"{stem}/__init__", stem) for suffix in suffixes)
-    path = next(filter(os.path.isfile, paths), None)
-    return None if path is None else importlib.util.spec_from_file_location(name, path)
+    for start, (loader, suffixes) in itertools.product((f"{stem}/__init__", stem), _LOADERS):
+        for path in filter(os.path.isfile, (start + suffix for suffix in suffixes)):
+            return importlib.util.spec_from_file_location(name, path, loader=loader(name, path))
+    return None
 
 
 def _namespace_spec(name: str, directory: str) -> ModuleSpec:
