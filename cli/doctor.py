@@ -12,7 +12,6 @@ import click
 
 from zmesh import lifecycle, pools
 from zmesh._api import internal
-from zmesh._options.limits import SHARE_VARIABLE
 from zmesh.exceptions import MeshError
 from zmesh.watch._ids import display_names
 
@@ -94,7 +93,7 @@ def _check_mesh(node: str) -> list[Check]:
 
 
 def _check_sharing(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) -> list[Check]:
-    """Report which hosts can mount shared directories. A limit matters only to those who set the variable."""
+    """Report which hosts can mount shared directories. A limit of this machine does not concern its programs."""
     hosts: dict[tuple[str, ...], list[str]] = {}
     for member, reply in replies:
         if reply and member.get("total"):
@@ -102,7 +101,7 @@ def _check_sharing(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) 
     checks = []
     for found, names in hosts.items():
         text, is_full = internal.describe_mounts(found)
-        status = "ok" if is_full or not os.environ.get(SHARE_VARIABLE) else "warning"
+        status = "ok" if is_full or {*names} == {os.uname().nodename} else "warning"
         checks.append(_check("sharing", status, f"{', '.join(dict.fromkeys(names))}: {text}"))
     return checks
 

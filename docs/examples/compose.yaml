@@ -5,8 +5,13 @@
 #
 # `me/zmesh` is the image of the project's Dockerfile, plus the packages of your tasks. Programs are in this directory.
 # The seed creates the key of the mesh, and the others get it through a volume.
+x-live-files: &live-files  # lets a node mount the directories of programs on other machines
+  devices: [/dev/fuse]
+  cap_add: [SYS_ADMIN]
+  security_opt: ["apparmor=unconfined"]
 services:
   seed:
+    <<: *live-files
     image: me/zmesh
     command: zmesh up --foreground --host auto
     volumes: [key:/root/.config/zmesh, .:/program]
@@ -15,6 +20,7 @@ services:
       test: zmesh status
       interval: 2s
   node:
+    <<: *live-files
     image: me/zmesh
     command: zmesh up --foreground --host auto --join seed
     volumes: [key:/root/.config/zmesh, .:/program]

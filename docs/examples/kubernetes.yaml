@@ -6,6 +6,7 @@
 #
 # `me/zmesh` is the image of the project's Dockerfile, plus the packages of your tasks.
 # Limits of CPU and memory are what tasks book.
+# Only a privileged container gets /dev/fuse. Without that line, tasks get a read-only snapshot of their program's files.
 apiVersion: v1
 kind: Service
 metadata:
@@ -36,6 +37,7 @@ spec:
       containers:
         - name: node
           image: me/zmesh
+          securityContext: {privileged: true}
           # Secrets are mounted as links that others can read, which zmesh refuses as a keyring: so it is imported.
           command: [sh, -c, zmesh key import /secret/key && exec zmesh up --foreground --host auto --join zmesh]
           resources:
@@ -62,6 +64,7 @@ spec:
       containers:
         - name: node
           image: me/zmesh
+          securityContext: {privileged: true}
           command: [sh, -c, zmesh key import /secret/key && exec zmesh up --foreground --host auto --join zmesh]
           resources:
             limits: {cpu: "16", memory: 32Gi}

@@ -154,3 +154,11 @@ def test_the_dockerfile_copies_the_required_files_and_containers_run_a_foregroun
         assert set(re.findall(r"image: (\S+)", text)) == {"me/zmesh"}
         commands += re.findall(r"command: .*?(zmesh up [^\]\n]*)", text)
     assert [options_of_up(command)["foreground"] for command in commands] == [True] * 5
+
+
+def test_all_containers_may_mount():
+    yaml = pytest.importorskip("yaml")
+    for service in yaml.safe_load((recipes.DOCS / "examples/compose.yaml").read_text())["services"].values():
+        assert (service["devices"], service["cap_add"]) == (["/dev/fuse"], ["SYS_ADMIN"])
+    for text in (recipes.DOCS / "examples/kubernetes.yaml").read_text(), recipes.pool("pods")["start"]:
+        assert text.count("image: ") == text.count("securityContext: {privileged: true}")

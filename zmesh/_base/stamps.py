@@ -6,6 +6,7 @@ system. Otherwise `stamp` relies on the inode number, which a mount must preserv
 
 import contextlib
 import os
+from collections.abc import Callable
 
 Stamp = tuple[str, int, int]  # (path, inode number, ctime in ns)
 
@@ -13,6 +14,7 @@ Stamp = tuple[str, int, int]  # (path, inode number, ctime in ns)
 INODE_BITS = 48
 INODE_MASK = (1 << INODE_BITS) - 1
 _ANY_INODE, _MISSING = 0, -1
+is_fenced: Callable[[str], bool] | None = None  # in a worker: whether using a path would fail the task
 
 
 def marker(path: str) -> Stamp:
@@ -37,6 +39,8 @@ def stamp(path: str) -> Stamp:
 
 def read(path: str) -> Stamp:
     """Return the stamp of a path as it is."""
+    if is_fenced is not None and is_fenced(path):
+        return path, _MISSING, 0
     with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as stack:
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # unlike `stat`, this refreshes the attribute cache of NFS
         stack.callback(os.close, fd)

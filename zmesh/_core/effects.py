@@ -202,6 +202,14 @@ class CompareVersions:
 
 
 @dataclass(slots=True)
+class FenceFiles:
+    """Fence the program's temporary files. The fields are those of the message TemporaryFiles."""
+
+    version: int
+    files: dict[str, Any]
+
+
+@dataclass(slots=True)
 class AnswerWorker:
     """Handle a worker's FilesRequest."""
 
@@ -414,6 +422,7 @@ Effect = (
     | FlushOutput
     | Warn
     | CompareVersions
+    | FenceFiles
     | AnswerWorker
     | UnhandledError
     | Publish

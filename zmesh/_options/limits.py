@@ -10,6 +10,7 @@ from zmesh.exceptions import ConfigError
 AMOUNT_MAX = 10**14  # of a resource: 100 TB; times 10,000 it still fits into 63 bits
 STREAMING = -1  # the value of `num_returns` for a generator
 SHARE_VARIABLE = "ZMESH_SHARE"
+PER_HOST_VARIABLE = "ZMESH_PER_HOST"  # names the directories that are each host's own, and so are not fenced
 MEMO_VARIABLE = "ZMESH_MEMO"  # holds the folder for memo=True; tasks inherit it from their program
 JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # in a job: JSON with "runtime_env" and "metadata"
 JOB_NAMESPACES_VARIABLE = "ZMESH_JOB_NAMESPACES"  # in a job: the kinds of namespaces that it has of its own

@@ -11,7 +11,7 @@ import resource
 import socket
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zmesh import _system
@@ -147,6 +147,18 @@ def is_on_network(path: str) -> bool:
     return _system.file_system_type(path).startswith(_NETWORK_TYPES)
 
 
+def network_mounts() -> dict[str, str]:
+    """Return the source of each such file system, by mount point, without contacting any."""
+    found = {}
+    with contextlib.suppress(OSError), open("/proc/self/mountinfo", errors="surrogateescape") as file:
+        for line in file:
+            mount, _, file_system = line.partition(" - ")
+            if file_system.startswith(_NETWORK_TYPES):
+                _, _, _, root, point, *_ = mount.split(" ")
+                found[point.replace("\\040", " ")] = f"{file_system.split(' ')[1]} {root}"
+    return found
+
+
 # Namespaces. The calling process must have only one thread.
 
 
@@ -170,12 +182,12 @@ def namespace_paths(pid: int, kinds: list[str]) -> list[str]:
     return [f"/proc/{pid}/ns/{kind}" for kind in kinds]
 
 
-def enter(paths: list[str]) -> None:
+def enter(paths: list[str], *, may_mount: bool = False) -> None:
     """Join the namespaces of the descriptors at these paths."""
     for fd in [os.open(path, os.O_RDONLY) for path in paths]:
         _call("setns", fd, 0)
         os.close(fd)
-    if len(paths) > 1 and os.getuid():  # with the capabilities of the user namespace, tasks could ignore file modes
+    if len(paths) > 1 and os.getuid() and not may_mount:  # with its capabilities, tasks could ignore file modes
         _call("capset", _CAPABILITY_VERSION.to_bytes(4, sys.byteorder) + bytes(4), bytes(24))
 
 
@@ -205,6 +217,14 @@ def pin(path: str) -> str:
 def bind(source: str, target: str) -> None:
     """Make a file or directory, with the mounts in it, appear at another path."""
     _call("mount", source, target, None, _BIND | _RECURSIVE, None)
+
+
+@contextlib.contextmanager
+def filling(path: str) -> Iterator[None]:
+    """Cover a directory with an empty one, which becomes read-only at the end of the block."""
+    _call("mount", "tmpfs", path, "tmpfs", 0, "mode=755")
+    yield
+    _call("mount", None, path, None, _REMOUNT | _READ_ONLY, None)
 
 
 def rebuild(directory: str, added: list[str], staging: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from zmesh._core import host_names
 from zmesh._core.actors.caller import ActorCalls
-from zmesh._core.effects import AnswerWorker, CompareVersions, Effect, Recycle, Send, UnmapSegments, Warn
+from zmesh._core.effects import AnswerWorker, CompareVersions, Effect, FenceFiles, Recycle, Send, UnmapSegments, Warn
 from zmesh._core.groups.client_side import ClientGroups
 from zmesh._core.links.direct_links import DirectLinks
 from zmesh._core.links.reliable_link import Links
@@ -68,6 +68,7 @@ from zmesh._wire.messages import (
     PackageVersions,
     RecycleSegments,
     StatusRequest,
+    TemporaryFiles,
     Trim,
     Warned,
     Welcome,
@@ -528,6 +529,7 @@ class ClientCore:
         FilesRequest: ("", _files_request),
         FilesReply: ("", lambda self, _, m, now: self.tickets.answered(m.request, INLINE, m)),
         Warned: ("", _warned),
+        TemporaryFiles: ("", lambda self, _, m, now: self.effects.append(FenceFiles(m.version, m.files))),
         WritesLost: ("", _writes_lost),
         WritesNamed: ("", lambda self, _, m, now: self.tickets.answered(m.request, INLINE, m.paths)),
         Trim: ("", _trim),

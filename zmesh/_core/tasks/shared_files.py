@@ -9,6 +9,11 @@ from zmesh._wire.messages import FAILED, Consumed, Done, Work
 from zmesh._wire.messages.actors import Call
 
 
+def has_calls(effect: Send) -> bool:
+    """Return whether a message gives work to its receiver."""
+    return type(effect.message) is Work or type(effect.message) is Call
+
+
 class News:
     """Tells which messages come from a sender that may have changed files, or may know that others have."""
 

@@ -123,6 +123,10 @@ class DriverSession(Session):
             log_to_driver=log_to_driver,
         )
         self.environments.share = link.share
+        if link.share is not None and link.share.fence:
+            from zmesh._runtime.share import temporary_files
+
+            temporary_files.announce(self.reactor.handlers, temporary_files.Watcher(link.share.fence).current)
 
     def _dial_node(self, effect: fx.DialNode) -> None:
         """Open the driver's first direct connection to a remote node.

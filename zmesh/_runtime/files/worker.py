@@ -10,6 +10,7 @@ from zmesh._runtime.files import missing, snapshots
 from zmesh._runtime.files.cache import Cache, cache_root, copy_tree, unzip
 from zmesh._runtime.files.changes import WORK
 from zmesh._runtime.program.files import ProgramFiles
+from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.settings import Share, is_below
 from zmesh._runtime.share.worker import shared
 from zmesh.exceptions import RuntimeEnvError
@@ -61,6 +62,8 @@ class WorkerFiles:
 
     def enter(self, options: Mapping[str, Any]) -> None:
         """Prepare what a function with these options needs on another host than its program's. Blocks."""
+        if self._share is not None and shared.view.limit and not self._layouts:
+            shared.guard(self._share, shared.view.lacking, shared.view.limit)
         if not self._program.elsewhere or "code" not in options:
             return
         if self._share is not None:
@@ -80,7 +83,10 @@ class WorkerFiles:
             missing.limit = _OF_DETACHED if roots else ""
             shared.use_own(share._replace(roots={root: share.roots[root] for root in share.roots.keys() - roots}))
         lacks_cwd = share.is_fenced and not (has_working_dir or share.contains(cwd)) and self._lacks(share, roots)
-        if not (roots or lacks_cwd) or (self.is_detached and "snapshot" not in options):
+        if not (roots or lacks_cwd):
+            return
+        shared.guard(share, roots or shared.view.lacking, self._limit, self._snapshots_root)
+        if self.is_detached and "snapshot" not in options:
             return
         if self.is_detached:
             digest, oid = options["snapshot"]
@@ -94,16 +100,13 @@ class WorkerFiles:
         if roots:
             shared.use_snapshot({path: top + aliases.get(path, path) for path in (*roots, *aliases)})
         shared.substitutes = {cwd: top + cwd} if lacks_cwd else {}
-        if roots or not shared.view.moved:
-            share = share._replace(roots={root: share.roots[root] for root in roots}, aliases=aliases)
-        shared.guard(share, self._limit, self._snapshots_root)
 
     def _lacks(self, share: Share, lacking_roots: list[str]) -> bool:
         """Return whether tasks would use this host's own directory in place of the unshared working directory."""
         from zmesh._system import mounts
 
         cwd = self._program.cwd
-        if shared.refuses_in_mount(cwd):
+        if shared.refuses_in_mount(cwd) or any(is_below(cwd, top) for top in Fence(*share.fence).per_host):
             return False
         if share.roots and not (lacking_roots or shared.view.status_file):
             return False  # the host has the program's files

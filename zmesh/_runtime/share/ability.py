@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 
-from zmesh._system import mounts
+from zmesh._options.limits import PER_HOST_VARIABLE
+from zmesh._system import mounts, seccomp
 
-FULL, RELATIVE, NONE = "full", "relative", "none"
+FULL, RELATIVE, NONE, UNGUARDED = "full", "relative", "none", "unguarded"
 
 
 def describe(found: Sequence[str]) -> str:
@@ -13,8 +14,12 @@ def describe(found: Sequence[str]) -> str:
     if level == FULL:
         return "can mount shared directories"
     if level == RELATIVE:
-        return f"can mount shared directories only for relative paths, because {limit}"
-    return f"cannot mount shared directories, because {limit}"
+        return f"can mount shared directories only for relative paths, and absolute ones fail, because {limit}"
+    if level == NONE:
+        return f"cannot mount shared directories, so tasks get a read-only snapshot, because {limit}"
+    return (
+        f"fails the tasks of programs whose directory it lacks, unless they set {PER_HOST_VARIABLE}=/, because {limit}"
+    )
 
 
 def probe(directory: str) -> tuple[str, str]:
@@ -23,6 +28,13 @@ def probe(directory: str) -> tuple[str, str]:
     Args:
         directory: Where to try a mount.
     """
+    level, limit = _probe_mounts(directory)
+    if level != FULL and (problem := seccomp.probe()):
+        return UNGUARDED, f"it cannot check which files tasks use ({problem}), and {limit}"
+    return level, limit
+
+
+def _probe_mounts(directory: str) -> tuple[str, str]:
     if problem := mounts.why_no_device():
         return NONE, problem
     if mounts.can_use_namespace():

@@ -13,6 +13,8 @@ from zmesh._base import stamps
 from zmesh._runtime.share import namespace, protocol
 from zmesh._runtime.share.channel import CONTROL, Channel
 from zmesh._runtime.share.control import Control
+from zmesh._runtime.share.covers import Covers
+from zmesh._runtime.share.fenced_nodes import FencedNodes
 from zmesh._runtime.share.lanes import Lanes
 from zmesh._runtime.share.mount.blocks import Blocks
 from zmesh._runtime.share.mount.cache import BlockCache
@@ -28,7 +30,8 @@ from zmesh._runtime.share.mount.nodes import STATUS_FILE, Nodes
 from zmesh._runtime.share.mount.order import Ordering
 from zmesh._runtime.share.mount.packs import Packs
 from zmesh._runtime.share.mount.workers import Workers
-from zmesh._runtime.share.settings import Order, Share, View
+from zmesh._runtime.share.settings import Order, Share, View, is_below
+from zmesh._runtime.share.zones import Zone, Zones
 from zmesh._system import mounts
 
 _MOUNT_POINT = "@share"  # beside the run directories, whose names cannot contain "@"
@@ -131,44 +134,65 @@ class Mounter:
         self._control.reply(number)
 
     async def _report(self, order: Order) -> None:
-        try:
-            view = await self._mount(order, Share(*order.share or ()))
-        except OSError as error:
-            view = View(problem=str(error))
-        self._control.notify("view", *view)
-
-    async def _mount(self, order: Order, share: Share) -> View:
+        share = Share(*order.share or ())
         beginning = self._calls.call("begin")
         beginning.then(lambda: setattr(self._listings, "has_local_workers", beginning.value))
-        roots = [root for root, stamp in share.roots.items() if not await self._is_same(root, stamp)]
+        roots = [*share.roots]
+        try:
+            roots = [root for root, stamp in share.roots.items() if not await self._is_same(root, stamp)]
+            view = await self._mount(order, share, roots)
+        except OSError as error:
+            view = View(problem=str(error), lacking=roots)
+        self._control.notify("view", *view)
+
+    async def _mount(self, order: Order, share: Share, roots: list[str]) -> View:
         if len(roots) < len(share.roots):
             self._calls.notify("direct")
         targets = {root: root for root in roots} | {
             alias: real for alias, real in share.aliases.items() if os.path.realpath(alias) != os.path.realpath(real)
         }
-        if not targets:
+        if not targets and (share.roots or not share.fence):
             return View()
         if problem := mounts.why_no_device():
             raise OSError(problem)
         place = os.path.join(os.path.dirname(order.run_directory), _MOUNT_POINT)
-        plan = namespace.Plan(order, share, roots, targets, place)
-        if builder := namespace.start(plan, self._cleanup):
-            link, devices, namespaces = builder
-            self._serve(devices, place, roots, plan.mount_points, {})
+        zones = Zones(share, roots, [os.path.dirname(place), order.cache_root])
+        if mounts.can_use_namespace():
+            plan = namespace.Plan(order, share, zones, roots, targets, place)
+            link, devices, namespaces = namespace.start(plan, self._cleanup)
+            covers = self._serve(devices, place, zones, roots, plan.mount_points, None)
             self._readers[link.fileno()] = (finished := Future()).resolve
             await finished
             del self._readers[link.fileno()]
             namespace.finish(link)
-            paths = [_system.descriptor_path(os.getpid(), fd) for fd in namespaces]
-            return View("", f"{place}/{STATUS_FILE.decode()}", paths, {}, plan.scaffolds, plan.trusted)
+            covers.namespaces = paths = [_system.descriptor_path(os.getpid(), fd) for fd in namespaces]
+            return View(
+                "",
+                f"{place}/{STATUS_FILE.decode()}",
+                paths,
+                {},
+                plan.scaffolds,
+                plan.trusted,
+                roots,
+                zones=zones.summary(),
+            )
         place += f"-{os.urandom(6).hex()}"
-        moved = {path: place + real if plan.is_mounted(real) else real for path, real in targets.items()}
+        moved = {
+            path: place + real if any(is_below(real, root) for root in roots) else real
+            for path, real in targets.items()
+        }
         try:
             device, unmounter = mounts.fusermount(place)
-            self._serve([device, mounts.clone(device), unmounter], place, roots, [], moved)
+            self._serve([device, mounts.clone(device), unmounter], place, zones, roots, [], moved)
         except OSError as error:
             raise OSError(f"user namespaces are denied, and {error}") from None
-        return View("", f"{place}/{STATUS_FILE.decode()}", moved=moved)
+        limit = (
+            f"The host {os.uname().nodename} denies user namespaces, so only relative paths reach the shared "
+            f"directories there. To lift that limit, {mounts.namespace_remedy()}"
+        )
+        return View(
+            "", f"{place}/{STATUS_FILE.decode()}", moved=moved, lacking=roots, limit=limit, zones=zones.summary()
+        )
 
     async def _is_same(self, path: str, stamp: Sequence[int]) -> bool:
         """Return whether this host has the very directory of the program. Hosts from one image have equal inodes."""
@@ -184,12 +208,20 @@ class Mounter:
         return before.changed_ns <= own_ns <= after.changed_ns
 
     def _serve(
-        self, fds: Sequence[int], place: str, roots: list[str], mount_points: list[str], moved: dict[str, str]
-    ) -> None:
-        """Serve a FUSE connection, to which the first two descriptors belong."""
+        self,
+        fds: Sequence[int],
+        place: str,
+        zones: Zones,
+        roots: list[str],
+        mount_points: list[str],
+        moved: dict[str, str] | None,
+    ) -> Covers:
+        """Serve a FUSE connection, to which the first two descriptors belong. `moved` is None in a namespace."""
         socket.send_fds(self._keeper, [b"."], fds)
         calls, device = self._calls, Device(fds[0], fds[1], self._keeper, self._cleanup)
-        nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points))
+        fenced = [*zones.fence.temporary, *(path for path, zone in zones.zones.items() if zone is Zone.FENCED)]
+        fenced = [path for path in fenced if not any(is_below(path, root) for root in roots)]
+        nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points), map(os.fsencode, fenced))
         node, order = _Node(self._control, self._lanes, self._origin), Ordering(calls, device)
         listings, packs = self._listings, Packs(calls, self._blocks, self._listings)
         nodes.on_forgotten = listings.forgotten
@@ -208,7 +240,7 @@ class Mounter:
             inputs=inputs,
             locks=locks,
         )
-        encoded = {os.fsencode(there): os.fsencode(here) for there, here in moved.items()}
+        encoded = {os.fsencode(there): os.fsencode(here) for there, here in (moved or {}).items()}
         names = Names(
             calls,
             device,
@@ -222,7 +254,11 @@ class Mounter:
             mount_point=os.fsencode(place),
             moved=encoded,
         )
-        file_system = FileSystem(calls, device, node, nodes=nodes, names=names, files=files, locks=locks)
+        covers = Covers(zones, place, self._readers, self._cleanup)
+        fenced_nodes = FencedNodes(calls, nodes, zones, covers, place if moved is None else "")
+        file_system = FileSystem(
+            calls, device, node, nodes=nodes, names=names, files=files, locks=locks, fenced=fenced_nodes
+        )
 
         def read() -> None:
             calls.now = monotonic()
@@ -234,3 +270,4 @@ class Mounter:
             device.finish_job()
 
         self._readers |= {device.fd: read, device.helper.fileno(): finish_job}
+        return covers

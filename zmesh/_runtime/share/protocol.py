@@ -41,6 +41,7 @@ _OPERATIONS: Schema = {
     "begin": (),
     "stat": (_TARGET,),
     "look": (_PATH,),
+    "outside": (_BYTES,),
     "survey": (_LIST, _INT),
     "pack": (_PATH, _LIST, _BYTES, _BOOL),
     "publish": (),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zmesh import _system
 from zmesh._base import stamps, start
 from zmesh._options.limits import SHARE_VARIABLE, is_text
+from zmesh._runtime.share import fence
 from zmesh._wire.constraints import shares_directories
 from zmesh.exceptions import ConfigError
 
@@ -24,6 +25,8 @@ SECRETS = (".env", ".env.*")  # these are hidden outside the directories that th
 _SYSTEM = ("/opt", "/private", "/run", "/usr/local/src", "/usr/src", "/var", "/var/lib", "/var/log")
 _SYSTEM_TREES = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/private/etc", "/sbin", "/System")
 PLACEHOLDER_MODE = 0o1700  # marks an empty directory on a host that exists only to be mounted on
+FILE_PLACEHOLDER_MODE = 0o1200  # likewise for a file, which must not be readable as an empty one
+HOST_ROOT, TEMPORARY_FILES = ".zmesh-host", ".zmesh-temporary"  # beside `View.status_file`; see fenced_nodes.py
 
 
 class Status(enum.IntEnum):
@@ -58,7 +61,12 @@ class Share(NamedTuple):
     libraries: Sequence[str] = ()  # those on its LD_LIBRARY_PATH
     named: Sequence[str] = ()  # the real paths of the directories that the user has named
     interpreter: str = ""  # the program's `sys.executable`
-    is_fenced: bool = False  # whether tasks fail if they reach for the user's other files
+    fence: Sequence[Any] = ()  # the fields of its Fence, if it has one
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether tasks fail if they reach for the user's other files."""
+        return bool(self.fence)
 
     def contains(self, path: str) -> bool:
         """Return whether a path is in a shared directory."""
@@ -97,7 +105,9 @@ class View(NamedTuple):
     moved: Mapping[str, str] = {}  # without namespaces: where each directory is mounted instead
     scaffolds: Sequence[str] = ()  # see `namespace.Plan`
     trusted: Sequence[str] = ()  # likewise
-    lacking: Sequence[str] = ()  # with a problem: the roots that the host lacks, if that is known
+    lacking: Sequence[str] = ()  # the roots that the host lacks, if that is known
+    limit: str = ""  # why they are moved, and the remedy
+    zones: Sequence[Any] = ()  # the arguments of the `zones.Table` of a mount
 
 
 def of_job(config: Mapping[str, Any], job: bytes) -> Share | None:
@@ -143,7 +153,7 @@ def describe(given: object, directories: Sequence[str] = (), *, is_fenced: bool 
         [*filter(is_text, os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep))],
         outermost([*named.values()]),
         sys.executable if is_text(sys.executable) else "",
-        is_fenced,
+        fence.describe([*tops, *aliases], [*named], setting) if is_fenced else (),
     )
 
 
@@ -305,9 +315,11 @@ def cache_directory(root: str) -> str:
 
 
 def is_placeholder(path: str) -> bool:
-    """Return whether a directory of this host exists only to be mounted on."""
+    """Return whether a directory or file of this host exists only to be mounted on."""
     with contextlib.suppress(OSError):
-        return os.lstat(path).st_mode & 0o1777 == PLACEHOLDER_MODE and not os.listdir(path)
+        if (status := os.lstat(path)).st_mode == stat.S_IFREG | FILE_PLACEHOLDER_MODE:
+            return not status.st_size
+        return status.st_mode & 0o1777 == PLACEHOLDER_MODE and not os.listdir(path)
     return False
 
 

@@ -3,16 +3,21 @@
 import contextlib
 import errno
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from zmesh._base import stamps
+from zmesh._base.tracebacks import as_refusal
 from zmesh._core.tasks.shared_files import News
-from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._options.limits import PER_HOST_VARIABLE, SHARE_VARIABLE
+from zmesh._runtime.share import temporary_files
+from zmesh._runtime.share.fence import ancestors
 from zmesh._runtime.share.settings import (
+    TEMPORARY_FILES,
     Share,
     Status,
     View,
@@ -20,6 +25,12 @@ from zmesh._runtime.share.settings import (
     is_placeholder,
     platform,
 )
+from zmesh._runtime.share.zones import Table, Zone, Zones
+from zmesh._wire.messages import TemporaryFiles
+from zmesh.exceptions import RuntimeEnvError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.share.guard import Guard
 
 _STATUS_BYTES = 32 << 10
 
@@ -49,6 +60,13 @@ class Shared:
         self._has_view = False
         self._status = -1
         self._failure = -inf, 0, ""  # the latest error that fails tasks: (when it was read, number, note)
+        self._zones: Table | None = None  # if there is a fence or a guard
+        self._temporary = TemporaryFiles(0, {})
+        self._guard: Guard | None = None
+        self._rules: list[Any] = []  # of that
+        self._helper = -1
+        self._directories: Sequence[str] = ()
+        self._handlers: dict[type[Any], Callable[[Any], None]] = {}
 
     def enter(self, view: View) -> None:
         """Join the mount's namespaces. The process must have only one thread."""
@@ -61,8 +79,17 @@ class Shared:
                 view = View(problem=f"a worker cannot enter their namespace: {error}")
         self.view, self._has_view = view._replace(namespaces=()), True
 
-    def open(self) -> None:
-        """Register with the mount, if there is one. This follows `enter`, and any exec."""
+    def open(self, helper: int, directories: Sequence[str], handlers: dict[type[Any], Callable[[Any], None]]) -> None:
+        """Register with the mount, if there is one. This follows `enter`, and any exec.
+
+        Args:
+            helper: See `Guard`.
+            directories: See `Zones`.
+            handlers: Those of the worker's reactor.
+        """
+        self._helper, self._directories, self._handlers = helper, directories, handlers
+        self._zones = Table(*self.view.zones) if self.view.zones else None
+        stamps.is_fenced = self.is_fenced
         if self.view.status_file:
             self._status, self.is_mounted = os.open(self.view.status_file, os.O_RDONLY), True
 
@@ -78,24 +105,72 @@ class Shared:
         """Find these directories of the program's machine in a snapshot from now on."""
         self.view = self.view._replace(moved=moved)
 
-    def guard(self, share: Share, limit: str, snapshots: str = "") -> None:
-        """See the guard."""
+    def guard(self, share: Share, lacking: Sequence[str], limit: str, snapshots: str = "") -> None:
+        """From now on, fail the tasks that use the program's absolute paths, or write to a snapshot; see `Rules`.
+
+        Raises:
+            RuntimeEnvError: This host cannot see that, and the program has a fence.
+        """
+        unreachable = Share({}, {}, []) if self._has_namespace else share
+        rules = [unreachable, lacking, self._directories, self.view.limit or limit, limit, snapshots]
+        if rules == self._rules:
+            return
+        if self._guard is None:
+            from zmesh._runtime.share.guard import Guard
+
+            try:
+                self._guard, self.is_mounted = Guard(self._helper), True
+            except OSError as error:
+                if share.fence:
+                    raise RuntimeEnvError(
+                        f"{limit}. Nor can {os.uname().nodename} check which files tasks use: {error.strerror}. "
+                        f"If they only read files by relative paths:\n    export {PER_HOST_VARIABLE}=/"
+                    ) from None
+        self._rules = rules
+        if self._guard is not None:
+            if not self._has_namespace:
+                with self._guard.lifted():
+                    self._zones = Zones(share, lacking, self._directories)
+            self._guard.tell("rules", os.getpid(), *rules)
+            self._guard.tell("temporary", self._temporary.files)
+
+    @property
+    def _has_namespace(self) -> bool:
+        return bool(self.view.status_file) and not self.view.limit
 
     def unguarded(self) -> contextlib.AbstractContextManager[None]:
-        """See the guard."""
-        return contextlib.nullcontext()
+        """Return a context in which the guard lets this thread do anything."""
+        return contextlib.nullcontext() if self._guard is None else self._guard.lifted()
 
     def take_used(self) -> dict[str, bool]:
-        """See the guard."""
-        return {}
+        """See `Guard.take_used`."""
+        return {} if self._guard is None else self._guard.take_used()
 
     def is_fenced(self, path: str) -> bool:
-        """See the fence."""
-        return False
+        """Return whether using a path of the program's machine would fail the task. Needs no file system."""
+        if self._zones is None or not os.path.isabs(path):
+            return False
+        zone, decisive = self._zones.find(path := os.path.normpath(path))
+        if not decisive:
+            return not self._temporary.files.keys().isdisjoint(ancestors(path))
+        return zone == Zone.FENCED or (zone == Zone.SHARED and not self._has_namespace)
 
     def refuses_in_mount(self, path: str) -> bool:
         """Return whether the mount shows a directory of the program's machine at this path, and refuses every use."""
-        return bool(self.view.status_file) and not self.view.moved and self.is_fenced(path)
+        return self._has_namespace and self.is_fenced(path)
+
+    def fence_files(self, version: int, files: dict[str, Any]) -> None:
+        """Follow a TemporaryFiles message, and pass it on ahead of this worker's own calls."""
+        if version <= self._temporary.version:
+            return
+        if not self._temporary.version:
+            temporary_files.announce(self._handlers, lambda: self._temporary)
+        self._temporary = TemporaryFiles(version, files)
+        if self._has_namespace:
+            with open(f"{os.path.dirname(self.view.status_file)}/{TEMPORARY_FILES}", "r+b", 0) as file:
+                file.write(msgpack.packb([version, files]))
+        elif self._guard is not None:
+            self._guard.tell("temporary", files)
 
     def contains(self, path: str) -> bool:
         """Return whether a path of this host is in a shared directory."""
@@ -118,6 +193,8 @@ class Shared:
 
     def is_scaffold(self, path: str) -> bool:
         """Return whether a directory exists only as the way to a shared one."""
+        if self.is_fenced(path):
+            return True
         is_rebuilt = any(is_below(path, top) for top in self.view.scaffolds)
         return (is_rebuilt or is_placeholder(path)) and not self.contains(path)
 
@@ -210,7 +287,7 @@ class Shared:
         self._take_notes(request)
         failed_s, number, note = self._failure
         if failed_s >= started_s:
-            raise OSError(number, note)
+            raise as_refusal(OSError(number, note))
 
     def _take_notes(self, request: Status) -> list[str]:
         errors = self._take_errors(request)
@@ -245,7 +322,7 @@ class Shared:
 
     def explain(self, error: BaseException) -> None:
         """Like `finish_task`, for a task that has failed anyway: add the causes of file errors to its exception."""
-        notes = self._take_notes(Status.FINISH)
+        earlier, notes = self._failure, self._take_notes(Status.FINISH)
         if isinstance(error, OSError) and self.view.status_file:
             if error.errno == errno.EROFS and self.view.scaffolds:
                 paths = (
@@ -262,6 +339,8 @@ class Shared:
             elif error.errno == errno.EXDEV:
                 notes.append(f"Each directory of {SHARE_VARIABLE} is a mount: use shutil.move, or share their parent")
         with contextlib.suppress(AttributeError):  # its attributes are frozen
+            if self._failure is not earlier:
+                as_refusal(error)
             for note in notes:
                 error.add_note(note)
 
@@ -273,6 +352,8 @@ class Shared:
         status = self._ask(request)
         fields: Any = msgpack.unpackb(status) if status else (False, False, [], 0, [])
         self._has_mappings, self._has_inputs, errors, self._ticket, confirmed = fields
+        if self._guard is not None:
+            errors += [(number, note, True) for number, note in self._guard.take_errors()]
         self._note_confirmed(confirmed)
         self._is_refused = self._is_refused or any(fails_task for _, _, fails_task in errors)
         self.must_begin = self._has_mappings or self._has_inputs or self._is_refused
@@ -280,7 +361,7 @@ class Shared:
 
     def _ask(self, request: Status) -> bytes:
         """Read the status file; see mount/workers.py."""
-        return os.pread(self._status, _STATUS_BYTES, request) if self.is_mounted else b""
+        return os.pread(self._status, _STATUS_BYTES, request) if self._status >= 0 else b""
 
 
 shared = Shared()  # of this process

@@ -55,6 +55,7 @@ class WorkerStart:
     boxes: BlackBoxes
     variables: dict[str, str] | None = None  # environment variables that take effect only in a new interpreter
     view: Sequence[Any] | None = None  # the fields of the View of its job's shared directories
+    helper: int = -1  # the descriptor of the socket over which its forkserver helps a guard
 
 
 @dataclass(slots=True)
@@ -276,6 +277,7 @@ class _Server:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         self._wake_read, self._wake_write = _system.nonblocking_pipe()
+        self._guards, self._helper = socket.socketpair(type=socket.SOCK_DGRAM)
         signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
 
@@ -287,12 +289,15 @@ class _Server:
         poll = select.poll()
         poll.register(self._link, select.POLLIN)
         poll.register(self._wake_read, select.POLLIN)
+        poll.register(self._guards, select.POLLIN)
         while not self._stop:
             for fd, _ in poll.poll():
                 if fd == self._wake_read:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, 4096)
                     self._reap()
+                elif fd == self._guards.fileno():
+                    self._help_guard()
                 elif not self._handle_request():
                     self._stop = True
         self._shut_down()
@@ -314,7 +319,7 @@ class _Server:
             return False
         match msgpack.unpackb(data):
             case ["spawn", peer, slot, variables, view]:
-                self._spawn(WorkerStart(peer, slot, self._boxes, variables, view), fds)
+                self._spawn(WorkerStart(peer, slot, self._boxes, variables, view, self._helper.fileno()), fds)
                 for fd in fds:
                     os.close(fd)
             case ["branch", _, settings]:
@@ -323,6 +328,32 @@ class _Server:
             case ["kill", peer]:
                 self._kill([pid for pid, worker in self._workers.items() if worker == peer])
         return True
+
+    def _help_guard(self) -> None:
+        """Start the supervisor of a worker's guard, or open the memory of a thread for one; see share/supervisor.py."""
+        from zmesh._system import seccomp
+
+        request, fds, _, _ = socket.recv_fds(self._guards, _MESSAGE_BYTES_MAX, 1)
+        with contextlib.suppress(OSError, ValueError, IndexError), socket.socket(fileno=fds[0]) as link:
+            if thread := int(request):
+                with open(seccomp.open_memory(thread), "rb", 0) as memory:
+                    socket.send_fds(link, [b"."], [memory.fileno()])
+                return
+            from zmesh._runtime.share.supervisor import Supervisor
+
+            if fork() == 0:
+                self._leave()
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+                os.setsid()  # it outlives this process if a daemon does that a task has started
+                run_and_exit(Supervisor(link, self._helper).serve)
+
+    def _leave(self) -> None:
+        """In a child, close what belongs to this forkserver."""
+        signal.set_wakeup_fd(-1)
+        for fd in (self._wake_read, self._wake_write):
+            os.close(fd)
+        self._link.close()
+        self._guards.close()
 
     def _branch(self, settings: dict[str, Any], link: int) -> None:
         """Fork a child forkserver, which preloads modules before it serves requests."""
@@ -337,10 +368,8 @@ class _Server:
             self._exited.pop(pid, None)
             return
         try:
-            signal.set_wakeup_fd(-1)
-            for fd in (self._wake_read, self._wake_write):
-                os.close(fd)
-            self._link.close()
+            self._leave()
+            self._helper.close()
             branch = _Server(_system.message_socket(link), self._boxes, self._run_worker, self._prepare, self._pid)
             if branch.prepare(settings):
                 branch.serve()
@@ -381,7 +410,7 @@ class _Server:
         self._report(("started", peer, pid))
 
     def _become_worker(self, start: WorkerStart, fds: list[int]) -> None:
-        signal.set_wakeup_fd(-1)
+        self._leave()
         for number in (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
         _system.die_with_parent(self._pid)
@@ -393,9 +422,8 @@ class _Server:
         os.dup2(stderr, 2)
         null = os.open(os.devnull, os.O_RDONLY)
         os.dup2(null, 0)
-        for fd in {null, *fds, self._wake_read, self._wake_write}:
+        for fd in {null, *fds}:
             os.close(fd)
-        self._link.close()
         _system.set_oom_score(_OOM_SCORE)
         self._run_worker(start)
 

@@ -116,10 +116,10 @@ def _with_python(command: str) -> str:
 
 def _prepare_exec(worker: Worker, start: WorkerStart) -> str:
     """Keep the worker's shared-memory descriptors open across exec, and return its settings as JSON for `main`."""
-    for fd in start.boxes.descriptors:
+    for fd in *start.boxes.descriptors, start.helper:
         os.set_inheritable(fd, True)
     state = [worker.core.node.hex(), worker.directory, start.peer.hex(), start.slot, start.boxes.slots, os.getppid()]
-    return json.dumps([*state, start.boxes.descriptors, *shared.view])
+    return json.dumps([*state, start.boxes.descriptors, start.helper, *shared.view])
 
 
 def check_version(of_node: str) -> None:
@@ -130,15 +130,17 @@ def check_version(of_node: str) -> None:
 
 def main(*, is_launched: bool = False) -> None:
     """Run the worker after exec, with the settings that `_prepare_exec` put on the command line."""
-    node, directory, peer, slot, slots, parent, descriptors, *view = json.loads(sys.argv.pop())
+    node, directory, peer, slot, slots, parent, descriptors, helper, *view = json.loads(sys.argv.pop())
     shared.enter(View(*view))
     # Request the parent-death signal again, because not every system preserves it across exec.
     _system.die_with_parent(os.getppid() if is_launched else parent)
-    for fd in descriptors:
+    for fd in *descriptors, helper:
         os.set_inheritable(fd, False)
     run_dir = RunDir(directory)
     stacks.listen(run_dir)
     worker = make_worker(bytes.fromhex(node), run_dir)
     worker.environment.program.has_own_interpreter = is_launched
     gc.freeze()
-    run_and_exit(lambda: worker.run(WorkerStart(bytes.fromhex(peer), slot, BlackBoxes(slots, descriptors))))
+    run_and_exit(
+        lambda: worker.run(WorkerStart(bytes.fromhex(peer), slot, BlackBoxes(slots, descriptors), helper=helper))
+    )

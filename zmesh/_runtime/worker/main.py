@@ -158,6 +158,7 @@ class Worker:
             fx.UnmapSegments: lambda effect: self.store.unmap(effect.segments),
             fx.Interrupt: self._interrupt_task,
             fx.Exit: self._exit,
+            fx.FenceFiles: lambda effect: shared.fence_files(effect.version, effect.files),
             fx.Show: show,
             fx.Warn: lambda effect: warn(effect.name, effect.text, key=effect.key),
             # A worker that owns detached actors is its own job. It has no driver to print unhandled task errors, and
@@ -202,7 +203,7 @@ class Worker:
     def run(self, start: WorkerStart) -> None:
         """Connect to the node and run tasks until the node stops this worker. Called in the new process."""
         generators.reseed()
-        shared.open()
+        shared.open(start.helper, [os.path.dirname(self.directory), cache_root()], self.reactor.handlers)
         if shared.is_mounted:
             self.reactor.on_message = shared.received
             self._held = HeldResults(self.reactor, os.getpid())
@@ -377,6 +378,8 @@ class Worker:
         if postponed:  # the value may hold refs of calls that this task has made
             check_result(None)
         if self._held is None:
+            if shared.is_mounted:  # it has been guarded since
+                shared.finish_task(running.started)
             return self._pack(running, spec, value)
         has_next = self.core.thief.has_queued or any(group.queue for group in self.core.server.groups.values())
         if not has_next or spec.num_returns != 1 or spec.options.get("retry"):

@@ -1,5 +1,7 @@
 """The messages of shared directories; see docs/internals/share.md."""
 
+from typing import Any
+
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import message
 
@@ -43,3 +45,14 @@ class WritesNamed:
 
     request: int
     paths: list[str]
+
+
+@message(199)
+class TemporaryFiles:
+    """To a worker, ahead of calls: the temporary files on the program's machine. A later version has a higher number.
+
+    `files` says for each path whether it is a directory, and whether it has changed since the program began.
+    """
+
+    version: int
+    files: dict[str, Any]

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from zmesh import _system
 from zmesh._options.limits import JOB_NAMESPACES_VARIABLE
 from zmesh._runtime.files.cache import cache_root
-from zmesh._runtime.share import namespace, ssh_config
+from zmesh._runtime.share import namespace, ssh_config, zones
 from zmesh._runtime.share.settings import is_below, outermost
 from zmesh._system import mounts
 
@@ -33,7 +33,7 @@ def wrap(command: list[str], binds: Mapping[str, str], directory: str, cleanup: 
     for path in map(os.path.realpath, outer):
         if (base := namespace.base_of(path, cleanup)) != path:
             added.setdefault(base, []).append(path)
-    own = [path for path in (*namespace.own_paths([*binds, directory]), cache_root()) if os.path.isdir(path)]
+    own = [path for path in (*zones.own_paths([*binds, directory]), cache_root()) if os.path.isdir(path)]
     kept = [path for path in own if any(is_below(path, top) and path != top for top in binds)]
     search_path = [*sys.path, os.path.dirname(os.path.dirname(os.path.dirname(mounts.__file__)))]
     plan = json.dumps([added, binds, outermost(kept), os.path.join(cache_root(), "unlocked"), directory])

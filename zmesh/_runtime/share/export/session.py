@@ -71,6 +71,10 @@ class Session:
         """Return the status of an open file or a path."""
         return self.file(target).attributes() if isinstance(target, int) else self._files.look_up(target)
 
+    def outside(self, path: bytes) -> bool | bytes:
+        """See `outside.look_up`."""
+        return self._tree.outside(path)
+
     def access(self, path: bytes, mode: int) -> None:
         """Check permissions, as `os.access` does."""
         parent, name = self._tree.parent(path)

@@ -15,7 +15,9 @@ from typing import NamedTuple
 
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.export.identities import Identities
+from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, is_below, matched_form, shown
 from zmesh._runtime.share.settings import Share, rules_of
 from zmesh._system import exports
@@ -259,6 +261,10 @@ class Tree:
         """Read the ignore files again when they are next needed."""
         self._expiry_s = 0.0
 
+    def outside(self, path: bytes) -> bool | bytes:
+        """See `outside.look_up`."""
+        return outside.look_up(self._share, path)
+
     def link_created(self, target: bytes) -> None:
         """Note that a task has created a link. If that leaves the shared directories, it means the host's own file."""
         self._note_target(target, is_own=True)
@@ -280,13 +286,21 @@ class Tree:
         if self._share.contains(os.fsdecode(real)):
             return Link(real)
         is_interpreter = os.path.isfile(os.path.dirname(path) + b"/../pyvenv.cfg")  # each host has its own
-        if is_interpreter or os.path.dirname(plain) == b"/dev" or self._note_target(target, is_own=False):
+        fence = Fence(*self._share.fence) if self._share.fence else None
+        is_per_host = fence and any(is_below(plain, os.fsencode(top)) for top in fence.per_host)
+        if (
+            is_interpreter
+            or is_per_host
+            or os.path.dirname(plain) == b"/dev"
+            or self._note_target(target, is_own=False)
+        ):
             return Link(target)
         directory = real if os.path.isdir(real) else os.path.dirname(real)
+        line = f":\n    {fence.line_to_add(shown(directory))}" if fence else ""
         note = f"The link {shown(path)} leaves the shared directories. Add {shown(directory)} to {SHARE_VARIABLE}"
         try:
             return Link(
-                target, f"{note}, or list the link in {_IGNORE_FILE}", self.identities.attributes(os.stat(joined))
+                target, f"{note}, or list the link in {_IGNORE_FILE}{line}", self.identities.attributes(os.stat(joined))
             )
         except OSError:
             return Link(target, f"{note} once {shown(real)} exists")

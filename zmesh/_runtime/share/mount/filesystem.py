@@ -2,9 +2,9 @@
 
 import errno
 import struct
-from collections.abc import Callable, Coroutine, Iterable
-from typing import Any
+from collections.abc import Iterable
 
+from zmesh._runtime.share.fenced_nodes import FencedNodes, Handler
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Calls, start
 from zmesh._runtime.share.mount.files import Files
@@ -13,7 +13,6 @@ from zmesh._runtime.share.mount.host import Kernel, Supervisor
 from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
 from zmesh._runtime.share.mount.nodes import Nodes
-from zmesh._runtime.share.mount.records import Node
 from zmesh._runtime.share.protocol import LEASE_S, ExplainedError
 
 DEATH_CHECK_S = 0.25
@@ -23,8 +22,6 @@ _PUBLISHED = frozenset(
 _SURPRISES = (errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.EISDIR, errno.ENOTDIR)
 _EXAMINE = (fuse.GETATTR, fuse.ACCESS, fuse.STATFS)
 _GIVE_HANDLES = (fuse.OPEN, fuse.CREATE)
-
-Handler = Callable[[Node, Request], Coroutine[Any, Any, bytes | None]]
 
 
 class FileSystem:
@@ -40,7 +37,9 @@ class FileSystem:
         names: Names,
         files: Files,
         locks: Locks,
+        fenced: FencedNodes,
     ) -> None:
+        self._fenced = fenced
         self._calls = calls
         self._kernel = kernel
         self._supervisor = supervisor
@@ -107,8 +106,8 @@ class FileSystem:
             node = self._nodes[request.node]
             if node.refusal is not None and request.opcode not in _EXAMINE:
                 raise node.refusal.with_traceback(None)
-            body = await self._handlers[request.opcode](node, request) or b""
-            if request.opcode in _PUBLISHED and self._files.workers.of(request.thread).is_actor:
+            body = await (self._fenced.handler(node, request) or self._handlers[request.opcode])(node, request) or b""
+            if request.opcode in _PUBLISHED and node.is_exported and self._files.workers.of(request.thread).is_actor:
                 await self._calls.call("publish")
         except OSError as error:
             number = error.errno or errno.EIO
@@ -121,7 +120,7 @@ class FileSystem:
                 raise
         if self._waiting.pop(request.number, None) is not None:
             self._kernel.reply(fuse.reply(request.number, body, number))
-        elif body and request.opcode in _GIVE_HANDLES:
+        elif body and request.opcode in _GIVE_HANDLES and not node.is_fenced:
             if request.opcode == fuse.CREATE:
                 node = self._nodes[struct.unpack_from("=Q", body)[0]]
             self._files.close(node, *struct.unpack("=Q8x", body[-16:]))

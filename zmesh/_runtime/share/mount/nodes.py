@@ -10,6 +10,7 @@ from math import inf
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.records import Node
 from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of
+from zmesh._runtime.share.settings import HOST_ROOT, TEMPORARY_FILES
 
 FILES_MAX = 10_000  # beyond this number, the files that were looked up longest ago are forgotten
 STAND_INS_MAX = 1000
@@ -22,9 +23,10 @@ class Nodes:
     Args:
         roots: The shared directories.
         mount_points: The paths inside them that are mounted, or mounted over.
+        fenced: The directories in which all that is not shared is fenced.
     """
 
-    def __init__(self, roots: Iterable[bytes], mount_points: Iterable[bytes]) -> None:
+    def __init__(self, roots: Iterable[bytes], mount_points: Iterable[bytes], fenced: Iterable[bytes] = ()) -> None:
         self.on_forgotten: Callable[[Node], None] = lambda node: None  # of one that still has its name
         self._numbers = itertools.count(fuse.ROOT)
         self._by_number: dict[int, Node] = {}
@@ -32,8 +34,13 @@ class Nodes:
         self._stand_ins: deque[Node] = deque()
         self._root = self._add_fixed(None, b"", stat.S_IFDIR | 0o555)
         self.status = self._add_fixed(self._root, STATUS_FILE, stat.S_IFREG | 0o400)
+        self.temporary_files = self._add_fixed(self._root, TEMPORARY_FILES.encode(), stat.S_IFREG | 0o200)
+        self._add_fixed(self._root, HOST_ROOT.encode(), stat.S_IFDIR | 0o555)
+        for path in sorted(fenced):
+            self._fix(path).is_fenced = True
         for root in roots:
-            self._fix(root).is_exported = True
+            node = self._fix(root)
+            node.is_exported, node.is_fenced = True, False
         for path in mount_points:
             self._fix(path)
 
@@ -52,6 +59,7 @@ class Nodes:
     def _add_fixed(self, parent: Node | None, name: bytes, mode: int) -> Node:
         node = self._add(parent, name, Attributes(len(self._by_number) + 1, mode, 1, 0, 0, 0, 0))
         node.is_fixed, node.is_exported = True, parent is not None and parent.is_exported
+        node.is_fenced = parent is not None and parent.is_fenced
         return node
 
     def _fix(self, path: bytes) -> Node:

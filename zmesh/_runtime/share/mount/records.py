@@ -50,6 +50,7 @@ class Node:
     attributes: Attributes
     is_fixed: bool = False  # it carries a mount, or leads to one, so the kernel must never lose it
     is_exported: bool = True  # false above the shared directories
+    is_fenced: bool = False  # see fenced_nodes.py
     checked_s: float = -inf  # when the export was asked for the attributes
     changed_s: float = -inf  # when this host has last changed them, which earlier requests cannot reflect
     reshaped_s: float = -inf  # likewise, other than by a write

@@ -1,0 +1,136 @@
+"""Tasks that reach for unshared files fail and name the remedy, and all others meet no error.
+
+ZMESH_SEEDS sets the number of generated uses, in forties.
+"""
+
+import os
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, UID, Machines, finish
+from tests.until import HANGS_S, until
+
+pytestmark = pytest.mark.slow
+SEEDS = int(os.environ.get("ZMESH_SEEDS", "2"))
+LIMITS = {FULL: "", NO_NAMESPACES: "denies user namespaces", NO_FUSE: "snapshot"}
+
+
+@pytest.fixture(scope="module", params=LIMITS)
+def site(request):
+    """Two hosts of one kind, with data of their own. The second has another home directory than the laptop."""
+    with Machines(request.param, request.param, start=False) as lab:
+        lab.limit = LIMITS[request.param]
+        lab.as_root(0, "mkdir /mnt/data /mnt/both; chown me /mnt/data /mnt/both")
+        lab.as_root(2, f"cp -a {HOME} /home/other")
+        for host, home in (1, HOME), (2, "/home/other"):
+            directories = f"{home}/both {home}/own /mnt/both /mnt/own"
+            script = f"for d in {directories}; do mkdir $d; echo host >$d/a.txt; chown -R me $d; done"
+            lab.as_root(host, script)
+            lab.up(host, HOME=home)
+        yield lab
+        for host in 1, 2:
+            assert "Traceback" not in (log := lab.path(host, f"/tmp/zmesh-{UID}/default/log").read_text()), log
+
+
+def test_a_use_has_its_local_outcome_or_names_what_to_paste(site):
+    script = f"cp {Path(__file__).with_name('reaches.py')} main.py; python main.py {SEEDS} {40 * SEEDS} '{site.limit}'"
+    finish(site.start(0, script, site.project()), 2 * HANGS_S * SEEDS)
+    for host in 1, 2:
+        left = "find /home /mnt /tmp/old /tmp/tmp* -name out -o -name copied -o -name moved 2>/dev/null || :"
+        assert site.check(host, left) == ""
+        until(lambda host=host: not [*site.path(host, "/tmp").glob("tmp*"), *site.path(host, "/tmp").glob("old")])
+
+
+def test_right_programs_meet_no_error(site):
+    program = """
+        import tempfile
+        def work():
+            import matplotlib.pyplot, sklearn.linear_model
+            sklearn.linear_model.LinearRegression().fit([[0], [1]], [0, 1])
+            matplotlib.pyplot.plot([1]), matplotlib.pyplot.savefig("/tmp/plot.png")
+            with tempfile.TemporaryDirectory() as scratch:
+                write(f"{scratch}/a.c", "int main() { return 0; }")
+                script = f'''
+                    cc {scratch}/a.c -o {scratch}/a; {scratch}/a; git rev-parse HEAD 2>/dev/null || :
+                    git config --global user.name me; git config --global user.email me@example.com
+                    cd {scratch}; git init -q; git add a.c; git commit -qm first
+                    mkdir -p ~/.tool/models; echo x >~/.tool/models/m; echo y >~/.toolrc; echo z >>~/.toolrc
+                    echo x >/tmp/kept; cat ~/.tool/models/m ~/.toolrc; rm ~/.toolrc; df ~ >/dev/null
+                '''
+                return subprocess.check_output(["bash", "-ec", script], text=True).split()
+        for host in 1, 2:
+            assert on(host, work) == ["x", "y", "z"]
+            assert on(host, lambda: subprocess.getoutput("find ~/own /mnt/own -type f | xargs cat")) == "host\\nhost"
+            on(host, lambda: (Path.home() / "own/new").write_text("x"))
+    """
+    pytest.importorskip("matplotlib"), pytest.importorskip("sklearn")
+    finish(site.program(program), 4 * HANGS_S)
+    for host, home in (1, HOME), (2, "/home/other"):
+        assert "me@example.com" in site.path(host, f"{home}/.gitconfig").read_text()
+        assert all(
+            site.path(host, path).exists() for path in (f"{home}/.tool/models/m", f"{home}/own/new", "/tmp/kept")
+        )
+
+
+def test_the_override_makes_a_directory_each_hosts_own(site):
+    program = """
+        def download(host):
+            os.makedirs(directory := os.path.expanduser("~/downloads"), exist_ok=True)
+            write(f"{directory}/model", str(host))
+            return read(f"{directory}/model"), read("/mnt/both/a.txt")
+        assert [on(host, download, host) for host in (1, 2)] == [("1", "host\\n"), ("2", "host\\n")]
+        assert not os.listdir(os.path.expanduser("~/downloads"))
+    """
+    before = "mkdir -p ~/downloads; echo laptop >/mnt/both/a.txt"
+    finish(site.program(program, before=before, ZMESH_PER_HOST="~/downloads:/mnt/both"))
+    assert site.path(2, "/home/other/downloads/model").read_text() == "2"
+
+
+def test_there_is_no_fence_under_as_ray_or_if_all_is_each_hosts_own(site):
+    directory = site.project("assert on(1, read, '/mnt/both/a.txt') == 'host\\n'")
+    site.check(0, "zmesh as-ray python main.py; ZMESH_PER_HOST=/ python main.py", directory)
+
+
+def test_actors_nested_tasks_and_new_interpreters_are_fenced(site):
+    program = """
+        import tempfile
+        @zmesh.remote(num_cpus=0, resources={"h1": 1})
+        class Actor:
+            def exists(self, path):
+                return os.path.exists(path)
+        actor = Actor.remote()
+        assert not zmesh.get(actor.exists.remote("/tmp/absent"))
+        other = call.options(resources={"h1": 1}, runtime_env={"env_vars": {"PYTHONOPTIMIZE": "1"}})
+        nested = lambda path: begin(1, on, 2, os.path.exists, path)
+        for start in actor.exists.remote, nested, lambda path: other.remote(os.path.exists, path):
+            with tempfile.NamedTemporaryFile() as file:
+                assert "Add /tmp to ZMESH_SHARE" in error_on(0, zmesh.get, start(file.name))
+            on(1, write, file.name, "the name is free again"), on(1, os.remove, file.name)
+        assert "a home directory cannot be" in error_on(1, glob.glob, os.path.expanduser("~/*"))
+        assert "a home directory cannot be" in error_on(2, subprocess.getoutput, "echo x >~/out.txt")
+    """
+    finish(site.program(program))
+
+
+def test_the_laptops_interpreter_leads_to_one_in_the_hosts_home():
+    def environment(venv, number):
+        return f"""
+            python -m venv --without-pip {venv}; cd {venv}/lib/*/site-packages; echo X = {number} >marker.py
+            echo 'import site; site.addsitedir("{sysconfig.get_path("purelib")}")' >outer.pth
+            sed '1c#!{venv}/bin/python' {sys.prefix}/bin/zmesh >{venv}/bin/zmesh; chmod +x {venv}/bin/zmesh
+        """
+
+    with Machines(FULL, start=False) as lab:
+        lab.check(1, environment(f"{HOME}/envs/host", 1))
+        lab.up(1, PATH=f"{HOME}/envs/host/bin:/usr/bin:/bin")
+        directory = lab.project("""
+            write("script", f"#!{sys.executable}\\nimport marker; print(marker.X)"), os.chmod("script", 0o755)
+            assert on(1, subprocess.getoutput, f"./script; {sys.executable} script") == "1\\n1"
+            assert on(1, lambda: __import__("marker").X) == 1
+        """)
+        for venv in f"{HOME}/envs/laptop", f"{directory}/.venv", f"{HOME}/.local/share/venv":
+            lab.check(0, environment(venv, 0))
+            lab.check(0, f"{venv}/bin/python main.py", directory)

@@ -1,0 +1,98 @@
+"""Tells workers on other hosts which temporary files the program's user has, ahead of the calls that could name them.
+
+All other names in /tmp are each host's own, so the fence cannot cover that directory as a whole.
+"""
+
+import contextlib
+import os
+import re
+import stat
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from zmesh import _system
+from zmesh._core.effects import Send
+from zmesh._core.tasks.shared_files import has_calls
+from zmesh._options.limits import is_text
+from zmesh._runtime.share.fence import Fence
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import TemporaryFiles
+
+FILES_MAX = 100  # the newest are fenced
+PEERS_MAX = 10_000
+SCAN_SHARE, SCAN_CREDIT_S = 0.05, 0.25  # of the time may go into listing directories, and so much at once
+_TICK_NS = 20_000_000  # within which a further change may leave a directory's times as they are
+_CACHES = r"\.|zmesh-\d+$|(torchinductor|hsperfdata)_"  # what tools keep for each account, as in a home's hidden files
+
+
+class Watcher:
+    """Lists the user's entries of the temporary directories, and the new ones of the home directory."""
+
+    def __init__(self, fields: Sequence[Any]) -> None:
+        fence = Fence(*fields)
+        self._ignored = {directory: set[str]() for directory in fence.temporary}
+        if (names := fence.tops.get(fence.home)) is not None:
+            self._ignored[fence.home] = {*names}
+        self._began_ns = time.time_ns() - int(1e9 * (time.monotonic() - _system.started_at(os.getpid()))) - _TICK_NS
+        self._listed_ns: dict[str, int] = {}  # the time of each directory when it was listed
+        self._entries: dict[str, dict[tuple[str, int], os.stat_result]] = {}  # of each directory, by (path, inode)
+        self._spent_until_s = 0.0
+        self._message = TemporaryFiles(0, {})
+
+    def current(self) -> TemporaryFiles:
+        """Return the files. The message is the same object for as long as they are the same."""
+        if sum(map(self._list_if_changed, self._ignored)):
+            found = [
+                (status.st_ctime_ns, path, stat.S_ISDIR(status.st_mode))
+                for entries in self._entries.values()
+                for (path, _), status in entries.items()
+                if status.st_uid == os.geteuid() and (stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode))
+            ]
+            newest = sorted(found)[-FILES_MAX:]
+            files = {path: [is_directory, changed_ns >= self._began_ns] for changed_ns, path, is_directory in newest}
+            if files != self._message.files:
+                self._message = TemporaryFiles(max(time.time_ns(), self._message.version + 1), files)
+        return self._message
+
+    def _list_if_changed(self, directory: str) -> bool:
+        try:
+            changed_ns = os.stat(directory).st_ctime_ns
+        except OSError:
+            return False
+        if changed_ns == self._listed_ns.get(directory):
+            return False
+        start_s, start_ns = time.monotonic(), time.time_ns()
+        if self._spent_until_s > start_s + SCAN_CREDIT_S / SCAN_SHARE:
+            return False
+        known, entries = self._entries.get(directory, {}), {}
+        with contextlib.suppress(OSError), os.scandir(directory) as listing:
+            for entry in listing:
+                if (key := (entry.path, entry.inode())) in known:
+                    entries[key] = known[key]
+                elif is_text(entry.name) and entry.name not in self._ignored[directory]:
+                    with contextlib.suppress(OSError):  # it has gone
+                        if not re.match(_CACHES, entry.name):
+                            entries[key] = entry.stat()
+        self._entries[directory] = entries
+        self._listed_ns[directory] = changed_ns if abs(start_ns - changed_ns) > _TICK_NS else 0
+        self._spent_until_s = max(self._spent_until_s, start_s) + (time.monotonic() - start_s) / SCAN_SHARE
+        return entries.keys() != known.keys()
+
+
+def announce(handlers: dict[type[Any], Callable[[Any], None]], current: Callable[[], TemporaryFiles]) -> None:
+    """Make the reactor with these handlers send the current files ahead of its calls."""
+    send = handlers[Send]
+    told: dict[PeerID, int] = {}
+
+    def announce_and_send(effect: Send) -> None:
+        if has_calls(effect):
+            message = current()
+            if told.get(effect.to, 0) != message.version:
+                if len(told) >= PEERS_MAX:
+                    told.clear()
+                told[effect.to] = message.version
+                send(Send(effect.to, message))
+        send(effect)
+
+    handlers[Send] = announce_and_send
