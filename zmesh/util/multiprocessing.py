@@ -400,10 +400,10 @@ class Pool(SentAsStub, standard.Pool):
         self._executor.shutdown()
         self._executor._refusals.check()
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
+    def __exit__(self, *exc: object) -> None:
         """Call `terminate`, and then raise as `join` does."""
         self.terminate()
-        if kind is None:
+        if not any(exc[:1]):
             self._executor._refusals.check()
 
 
