@@ -18,6 +18,7 @@ from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
 from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
 from zmesh._api.shares import has_changed_input as has_changed_input
+from zmesh._api.shares import is_fenced as is_fenced
 from zmesh._api.shares import is_in_snapshot as is_in_snapshot
 from zmesh._api.shares import is_named as is_named
 from zmesh._api.shares import is_shared as is_shared

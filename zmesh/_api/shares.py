@@ -26,6 +26,11 @@ def is_named(path: str) -> bool:
     return (share := _share()) is not None and bool(share.named) and share.is_named(os.path.realpath(path))
 
 
+def is_fenced(path: str) -> bool:
+    """Return whether the running task would fail if it used a path of the program's machine."""
+    return shared.is_fenced(path)
+
+
 def locate(path: str) -> str:
     """Return where this host has a path of the program's machine. It differs only on a host with limits."""
     return shared.locate(path)

@@ -52,7 +52,7 @@ class Original(NamedTuple):
 
     def has_local_copy(self) -> bool:
         """Return whether the file at this path on this host can be read in place of the program's."""
-        if internal.locate(self.path) != self.path:
+        if internal.locate(self.path) != self.path or internal.is_fenced(self.path):
             return False
         try:
             local, original = os.stat(self.path), self.status
@@ -76,7 +76,7 @@ class Original(NamedTuple):
         """
         if self.content is not None:
             return pa.BufferReader(api.get(self.content))
-        if (mounted := internal.locate(self.path)) != self.path:
+        if (mounted := internal.locate(self.path)) != self.path or internal.is_fenced(self.path):
             return pa.OSFile(mounted)
         problem = "is missing"
         with contextlib.suppress(OSError):
