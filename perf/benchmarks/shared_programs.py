@@ -1,8 +1,8 @@
 """Whole programs on shared directories: `python -m perf.benchmarks.shared_programs`. Needs root, sshfs and bindfs.
 
 The machines are those of shared_files.py, on unlimited links. Each program runs in a new folder, and is timed with its
-start and exit. In the ideal, the hosts have the very directory. With the copy, `ZMESH_SHARE` is not set. With sshfs, it
-is not set either, and the program names its files in a mount without caches. Every result is compared with the ideal's.
+start and exit. In the ideal, the hosts have the very directory. With sshfs, the program names its files in a mount
+without caches. Every result is compared with the ideal's.
 bindfs passes each operation on to the host's own disk, in C and without a network, so it shows what FUSE alone costs.
 """
 
@@ -21,7 +21,7 @@ from perf.benchmarks.shared_files import Setting
 from perf.support.table import OURS, format_number, markdown, rotated
 from tests.hosts.share.machines import HOME
 
-IDEAL, COPY, SSHFS, BINDFS = "Ideal", "Copy", "sshfs", "bindfs"
+IDEAL, SSHFS, BINDFS = "Ideal", "sshfs", "bindfs"
 PLACES = {IDEAL: "/mnt/same", SSHFS: "/mnt/sshfs", BINDFS: "/mnt/bindfs"}
 HEAD = """
 import glob, json, os, shutil, sys, zlib, zmesh
@@ -184,7 +184,7 @@ def run(setting: Setting, system: str, program: Program, limit_s: float) -> Run:
     folder = f"{PLACES.get(system, HOME)}/run{setting.count}"
     is_mounted = system in (SSHFS, BINDFS)
     home = f"{HOME}/run{setting.count}" if is_mounted else folder
-    variables = {"TOP": folder if is_mounted else ".", "ZMESH_SHARE": "." * (system in (OURS, IDEAL))}
+    variables = {"TOP": folder if is_mounted else ".", "ZMESH_PER_HOST": "/mnt/sshfs:/mnt/bindfs"}
     variables |= {"PYTHONPATH": folder} if is_mounted else {}
     sources = {"MAKE": HEAD + textwrap.dedent(program.make), "MAIN": HEAD + textwrap.dedent(program.main)}
     script = f'mkdir -p {folder} {home}; echo "$MAIN" >{home}/main.py; cd {folder}; python -c "$MAKE"; sync -f .'
@@ -194,7 +194,7 @@ def run(setting: Setting, system: str, program: Program, limit_s: float) -> Run:
     process = lab.start(0, script, home, LIMIT=limit_s, COMMAND=program.command, **variables)
     output, errors = process.communicate()
     seconds = time.monotonic() - began_s
-    if process.returncode and seconds < limit_s and system != COPY:
+    if process.returncode and seconds < limit_s:
         sys.exit(f"{system}: {errors}")
     if errors and system == OURS:
         sys.exit(errors)
@@ -236,7 +236,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", nargs="*", help="parts of their names, or `large`; by default all")
     parser.add_argument("--round-trips", type=int, nargs="*", default=[0, 20], metavar="MS")
-    parser.add_argument("--peers", nargs="*", default=[COPY, SSHFS, BINDFS], choices=[COPY, SSHFS, BINDFS])
+    parser.add_argument("--peers", nargs="*", default=[SSHFS, BINDFS], choices=[SSHFS, BINDFS])
     parser.add_argument("--rounds", type=int, default=2, help="on a slow link, the peers run once")
     parser.add_argument("--limit", type=float, default=12, help="the seconds after which sshfs is stopped")
     given = parser.parse_args()

@@ -18,6 +18,9 @@ from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
 from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
 from zmesh._api.shares import has_changed_input as has_changed_input
+from zmesh._api.shares import is_fenced as is_fenced
+from zmesh._api.shares import is_in_snapshot as is_in_snapshot
+from zmesh._api.shares import is_named as is_named
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate
 from zmesh._api.shares import repeatable_changes as repeatable_changes
@@ -110,11 +113,11 @@ def may_use_other_hosts() -> bool:
     return not node_info().is_in_process and auto_init().environments.may_use_other_hosts
 
 
-def announces_files_in(directory: str) -> None:
-    """Keep this worker from warning of files that are written below a directory, because the caller returns them."""
-    from zmesh._runtime.files import worker
+def private_directory(key: str, name: str) -> str:
+    """Return the directory for a key in this host's cache. `zmesh leftovers` lists the files that stay there."""
+    from zmesh._runtime.files import leftovers
 
-    worker.announce(directory)
+    return leftovers.private_directory(key, name)
 
 
 def node_variables() -> dict[str, str]:

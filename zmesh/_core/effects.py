@@ -202,14 +202,21 @@ class CompareVersions:
 
 
 @dataclass(slots=True)
-class CopyReported:
-    """Take note of a worker's CopyReport message."""
+class FenceFiles:
+    """Fence the program's temporary files. The fields are those of the message TemporaryFiles."""
+
+    version: int
+    files: dict[str, Any]
+
+
+@dataclass(slots=True)
+class AnswerWorker:
+    """Handle a worker's FilesRequest."""
 
     worker: PeerID
-    event: int
-    host: str
-    path: bytes
-    detail: bytes
+    request: int
+    kind: str
+    data: bytes
 
 
 @dataclass(slots=True)
@@ -415,7 +422,8 @@ Effect = (
     | FlushOutput
     | Warn
     | CompareVersions
-    | CopyReported
+    | FenceFiles
+    | AnswerWorker
     | UnhandledError
     | Publish
     | Subscribe

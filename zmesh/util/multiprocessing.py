@@ -71,7 +71,11 @@ class AsyncResult(standard.AsyncResult[Any]):
     def _finish(self) -> None:
         callback, error_callback = self._callbacks
         try:
-            self._value = self._joined([future.result() for future in self._futures])
+            # An error that has been raised counts as seen by the program; see _parallel/refusals.py.
+            errors = (future.exception() for future in self._futures if error_callback is None)
+            self._error = next((error for error in errors if error is not None), None)
+            if self._error is None:
+                self._value = self._joined([future.result() for future in self._futures])
         except (Exception, CancelledError, SystemExit) as error:
             self._error = error
         self._futures = []
@@ -268,9 +272,6 @@ class Pool(SentAsStub, standard.Pool):
         self._check_running()
         return self
 
-    def __exit__(self, *exc: object) -> None:
-        self.terminate()
-
     def _check_running(self) -> None:
         if self._state != standard.RUN:
             raise ValueError("Pool not running")
@@ -388,12 +389,22 @@ class Pool(SentAsStub, standard.Pool):
         self._executor.kill_workers()
 
     def join(self) -> None:
-        """Wait until all calls have finished and the workers have exited. Call `close` or `terminate` first."""
+        """Wait until all calls have finished and the workers have exited. Call `close` or `terminate` first.
+
+        If the mesh could not run calls, and the program has seen none of their errors, this raises the first.
+        """
         if self._state == standard.RUN:
             raise ValueError("Pool is still running")
         for feeder in self._feeders:
             feeder.thread.join()
         self._executor.shutdown()
+        self._executor._refusals.check()
+
+    def __exit__(self, *exc: object) -> None:
+        """Call `terminate`, and then raise as `join` does."""
+        self.terminate()
+        if not any(exc[:1]):
+            self._executor._refusals.check()
 
 
 def _chained(chunks: list[list[Any]]) -> list[Any]:

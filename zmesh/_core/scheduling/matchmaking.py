@@ -12,7 +12,7 @@ death of a client.
 """
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Any, Protocol
 
@@ -45,7 +45,7 @@ from zmesh._core.scheduling.workers import (
 from zmesh._core.shapes import ShapeKey, add_to, shape_key
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import OWNER_ENVIRONMENT, is_constraint, shares_directories
-from zmesh._wire.ids import TOKEN_BYTES, NodeID, PeerID, local_peer
+from zmesh._wire.ids import NODE_ID_BYTES, TOKEN_BYTES, NodeID, PeerID, local_peer
 from zmesh._wire.messages import UNIT, Attach, Demand, Detach, Shape, Stop
 from zmesh._wire.messages.waiting import Infeasible
 
@@ -119,6 +119,7 @@ class Matchmaking:
         self.fair_shares = FairShares(
             node, limits, self.workers.values(), self.demands.values(), executes=self.executes, match_at=self.match_at
         )
+        self._closed: dict[PeerID, None] = {}  # the live clients that get no more workers; see `close`
         self._match_timer, self._match_s = 0, 0.0
         self._slots = list(range(limits.workers_max - 1, -1, -1))
         self._orders = 0
@@ -139,15 +140,16 @@ class Matchmaking:
         Args:
             lease: The sequence number of the NodeLease if the client is on another node; 0 for a local client.
         """
-        shape, workers = request.shape, request.workers
+        shape, workers = request.shape, 0 if client in self._closed else request.workers
         key = shape_key(shape)
         demand = self.demands.get((client, key))
         if demand is None:
             self._orders += 1
             demand = self.demands[client, key] = ClientDemand(client, request.job, dict(shape), key, self._orders)
             config = self._context.job_config(demand.job)
-            if shares_directories(config, demand.job) and demand.environment != OWNER_ENVIRONMENT:
-                demand.shares, demand.left_out = True, self._remote_nodes.left_out.get(demand.job, {})
+            needs_view = demand.job[:NODE_ID_BYTES] != self._node or bool(config.get("share_locally"))
+            is_owner = demand.environment == OWNER_ENVIRONMENT
+            demand.shares = needs_view and not is_owner and shares_directories(config, demand.job)
         if not demand.workers:  # the client wanted no workers until now, so earlier refusals are out of date
             demand.refused = demand.no_room_sent = False
         demand.is_remote, demand.number = bool(lease), lease
@@ -170,26 +172,9 @@ class Matchmaking:
             demand.waits_for = self._remote_nodes.explain(demand.needs, self._resources.missing)
             demand.workers = 0
             self._effects.append(Send(client, Infeasible(dict(shape), demand.waits_for)))
-        if not lease:
-            self._refuse_if_left_out(demand)
         self._forget_empty(demand)
         self._watch_surplus(demand, now)
         self.match(now)
-
-    def reconsider(self, job: PeerID, now: float) -> None:
-        """Handle a change in the members that are left out for a job."""
-        for demand in self.own():
-            if demand.job == job:
-                self._refuse_if_left_out(demand)
-        self.match(now)
-
-    def _refuse_if_left_out(self, demand: ClientDemand) -> None:
-        if not (demand.left_out and demand.workers):
-            return
-        needs_others = self._resources.missing(demand.needs) or not self._limits.workers_max
-        if needs_others and (why := self._remote_nodes.why_left_out(demand.needs, demand.left_out)):
-            demand.workers, demand.waits_for = 0, why
-            self._effects.append(Send(demand.client, Infeasible(dict(demand.shape), why, left_out=True)))
 
     def _take_back(self, worker: Worker | None, epoch: int, now: float) -> None:
         """Free a worker that its client has returned, unless the worker is already being detached."""
@@ -216,6 +201,17 @@ class Matchmaking:
         for demand in self.own():
             if demand.client == client:
                 demand.workers, demand.suspended_workers, demand.waits_for = demand.suspended_workers, 0, ""
+        self.match(now)
+
+    def close(self, clients: Iterable[PeerID], now: float) -> None:
+        """Give no more workers to the clients of a job that is ending, and cancel their leases.
+
+        Their requests may still arrive, also from other nodes, and a worker that served one would miss its Stop.
+        """
+        self._closed |= dict.fromkeys(clients)
+        for demand in self.demands.values():
+            if demand.client in self._closed:
+                demand.workers = demand.suspended_workers = 0
         self.match(now)
 
     def reserve(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
@@ -360,6 +356,7 @@ class Matchmaking:
 
     def client_gone(self, client: PeerID) -> list[Worker]:
         """Drop a departed client's worker requests. Return its workers, which the caller must kill or detach."""
+        self._closed.pop(client, None)
         for demand in [demand for demand in self.demands.values() if demand.client == client]:
             demand.workers = demand.suspended_workers = demand.leased = demand.pending = 0
             self._forget_empty(demand)

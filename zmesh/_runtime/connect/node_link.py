@@ -7,7 +7,8 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from zmesh._runtime.host import machine, packages, processes, rundir
+from zmesh._options.limits import JOB_NAMESPACES_VARIABLE
+from zmesh._runtime.host import processes, rundir
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.program import state
 from zmesh._runtime.program.files import job_config
@@ -56,10 +57,12 @@ class NodeLink:
         self.share = share
         if share is not None:
             config["share"] = list(share)
+            if not is_private and (kinds := os.environ.get(JOB_NAMESPACES_VARIABLE, "").split()):
+                from zmesh._system import mounts
+
+                config["share_locally"] = mounts.namespace_paths(os.getpid(), kinds)
         if kind == "driver" and (record.get("relay") or not is_private):
             config |= state.shell_state(record["pid"])
-            if record.get("relay") or not machine.is_loopback(record.get("host", "127.0.0.1")):
-                config["own_modules"] = packages.own_modules()
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config)
         self.pidfd = processes.open_pidfd(record["pid"])
         if self.pidfd is None:

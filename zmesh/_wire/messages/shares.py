@@ -14,22 +14,6 @@ class ShareFrame:
     frame: bytes
 
 
-@message(181)
-class CheckShare:
-    """Node to a node that has not announced that it can mount: could its workers see this job's directories anyway?"""
-
-    job: PeerID
-    config: dict[str, Any]
-
-
-@message(182)
-class ShareChecked:
-    """The reply to CheckShare. `problem` is empty if they could."""
-
-    job: PeerID
-    problem: str
-
-
 @message(190)
 class InputChanged:
     """To a task's owner, also by way of nodes: the task changes a shared file that it reads, so do not retry it."""
@@ -61,3 +45,14 @@ class WritesNamed:
 
     request: int
     paths: list[str]
+
+
+@message(199)
+class TemporaryFiles:
+    """To a worker, ahead of calls: the temporary files on the program's machine. A later version has a higher number.
+
+    `files` says for each path whether it is a directory, and whether it has changed since the program began.
+    """
+
+    version: int
+    files: dict[str, Any]

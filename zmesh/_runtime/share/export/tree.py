@@ -15,7 +15,9 @@ from typing import NamedTuple
 
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.export.identities import Identities
+from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, is_below, matched_form, shown
 from zmesh._runtime.share.settings import Share, rules_of
 from zmesh._system import exports
@@ -27,6 +29,8 @@ ENTERED_MAX = 16
 VISIBLE_MAX = 1000
 _NO_NAMES = frozenset((b"", b".", b".."))
 _IGNORE_FILE = IGNORE_FILES[0]
+_REPOSITORY = re.compile(rb"/\.git(?=/|\Z)", re.IGNORECASE)
+_SECRET = re.compile(rb"/\.env(\.[^/]*)?\Z")
 _CHANGES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _WALK = exports.SEARCH | os.O_DIRECTORY | os.O_NOFOLLOW
 
@@ -61,6 +65,7 @@ class Tree:
         self._identities: dict[tuple[int, int], str] = {}  # of those, which may have further names
         self._rules: dict[bytes, Exclusions] = {}
         self._visible: set[tuple[bytes, bool]] = set()  # the latest arguments of `why_hidden` that these have let pass
+        self._new_repositories: set[bytes] = set()  # those that tasks have created
         self._expiry_s = 0.0
         self._entered: dict[bytes, int] = {}  # the descriptors that `parent` has returned, by path
 
@@ -80,6 +85,8 @@ class Tree:
         fd, name = self._enter_parent(path)
         if changes and os.fsdecode(name).casefold() == _IGNORE_FILE:
             raise ExplainedError(errno.EACCES, f"Tasks on other hosts cannot change {shown(path)}")
+        if changes:
+            self._refuse_repository(path)
         try:
             status = os.lstat(name, dir_fd=fd)
             is_directory = stat.S_ISDIR(status.st_mode)
@@ -88,6 +95,18 @@ class Tree:
         if status is not None or changes:
             self._check(path, status, is_directory, errno.EACCES if changes else errno.ENOENT)
         return fd, name, status
+
+    def _refuse_repository(self, path: bytes) -> None:
+        """Refuse a change to a repository of the user's, whose hooks would run on this machine."""
+        root = self._root_of(path)
+        if not (match := _REPOSITORY.search(path, len(root))) or self._share.is_named(os.fsdecode(path)):
+            return
+        repository = path[: match.end()]
+        if match.start() > len(root) and not os.path.lexists(repository):
+            self._new_repositories.add(repository)
+        if repository not in self._new_repositories:
+            remedy = f"To let tasks change it, add {shown(repository[: match.start()])} to {SHARE_VARIABLE}"
+            raise ExplainedError(errno.EROFS, f"{shown(repository)} is read-only on other hosts. {remedy}")
 
     def _enter_parent(self, path: bytes) -> tuple[int, bytes]:
         root = self._root_of(path)
@@ -188,12 +207,16 @@ class Tree:
         except (OSError, ConfigError) as error:
             problem = str(error).removeprefix("runtime_env: ")
             raise ExplainedError(errno.EIO, f"{shown(path)} cannot be shared: {problem}", fails_task=True) from None
+        if is_ignored and _SECRET.search(path) and not self._share.is_named(os.fsdecode(path)):
+            return f"it may hold secrets. To share it, add {shown(os.path.dirname(path))} to {SHARE_VARIABLE}"
         return f"{_IGNORE_FILE} lists it" if is_ignored else self._withheld.get(path, "")
 
     def special_paths(self, directory: bytes) -> str:
         """See `Listed.special`."""
         self.why_hidden(directory + b"/" + os.fsencode(_IGNORE_FILE), False)  # reads the rules, or says why it cannot
         patterns = [f".*/{re.escape(_IGNORE_FILE)}", *self._patterns_in(directory)]
+        if not self._share.is_named(os.fsdecode(directory)):
+            patterns.append(r".*/\.git(/.*)?")
         return f"(?si:{'|'.join(patterns)})"
 
     def _patterns_in(self, directory: bytes) -> list[str]:
@@ -238,6 +261,10 @@ class Tree:
         """Read the ignore files again when they are next needed."""
         self._expiry_s = 0.0
 
+    def outside(self, path: bytes) -> bool | bytes:
+        """See `outside.look_up`."""
+        return outside.look_up(self._share, path)
+
     def link_created(self, target: bytes) -> None:
         """Note that a task has created a link. If that leaves the shared directories, it means the host's own file."""
         self._note_target(target, is_own=True)
@@ -259,13 +286,21 @@ class Tree:
         if self._share.contains(os.fsdecode(real)):
             return Link(real)
         is_interpreter = os.path.isfile(os.path.dirname(path) + b"/../pyvenv.cfg")  # each host has its own
-        if is_interpreter or os.path.dirname(plain) == b"/dev" or self._note_target(target, is_own=False):
+        fence = Fence(*self._share.fence) if self._share.fence else None
+        is_per_host = fence and any(is_below(plain, os.fsencode(top)) for top in fence.per_host)
+        if (
+            is_interpreter
+            or is_per_host
+            or os.path.dirname(plain) == b"/dev"
+            or self._note_target(target, is_own=False)
+        ):
             return Link(target)
         directory = real if os.path.isdir(real) else os.path.dirname(real)
+        line = f":\n    {fence.line_to_add(shown(directory))}" if fence else ""
         note = f"The link {shown(path)} leaves the shared directories. Add {shown(directory)} to {SHARE_VARIABLE}"
         try:
             return Link(
-                target, f"{note}, or list the link in {_IGNORE_FILE}", self.identities.attributes(os.stat(joined))
+                target, f"{note}, or list the link in {_IGNORE_FILE}{line}", self.identities.attributes(os.stat(joined))
             )
         except OSError:
             return Link(target, f"{note} once {shown(real)} exists")
@@ -283,7 +318,7 @@ class Tree:
 
     def _reload(self) -> None:
         self._expiry_s = monotonic() + RULES_S
-        self._rules = {root: rules_of(os.fsdecode(root)) for root in self._roots}
+        self._rules = {root: rules_of(os.fsdecode(root), self._share.named) for root in self._roots}
         self._identities, self._visible = {}, set()
         for path, reason in self._withheld.items():
             with contextlib.suppress(OSError):
