@@ -86,7 +86,7 @@ class QueryReply:
     silent: list[str] = field(default_factory=list)
 
 
-@message(199)
+@message(198)
 class Keep:
     """Client to its node, or a remote client's node to its relay: keep these rows, also after the program has ended.
 
