@@ -1291,7 +1291,7 @@ def test_module_that_submits_its_own_task_at_import_time_raises_an_error(run):
         else:
             raise AssertionError("no error")
         """,
-        web="import zmesh\n@zmesh.remote\ndef one(): return 1\nzmesh.get(one.remote())",
+        web="import zmesh\ndef one(): return 1\nzmesh.get(zmesh.remote(one).remote())",
     )
 
 
