@@ -149,14 +149,18 @@ def is_on_network(path: str) -> bool:
 
 def network_mounts() -> dict[str, str]:
     """Return the source of each such file system, by mount point, without contacting any."""
-    found = {}
+    table = _mount_table()
+    return {point: f"{kind[1]} {fields[3]}" for point, fields, kind in table if kind[0].startswith(_NETWORK_TYPES)}
+
+
+def _mount_table() -> list[tuple[str, list[str], list[str]]]:
+    """Return each mount point, with the fields before and after the hyphen. Source: proc_pid_mountinfo(5)."""
+    table = []
     with contextlib.suppress(OSError), open("/proc/self/mountinfo", errors="surrogateescape") as file:
         for line in file:
-            mount, _, file_system = line.partition(" - ")
-            if file_system.startswith(_NETWORK_TYPES):
-                _, _, _, root, point, *_ = mount.split(" ")
-                found[point.replace("\\040", " ")] = f"{file_system.split(' ')[1]} {root}"
-    return found
+            fields, kind = (part.split(" ") for part in line.split(" - ", 1))
+            table.append((fields[4].replace("\\040", " "), fields, kind))
+    return table
 
 
 # Namespaces. The calling process must have only one thread.
@@ -174,6 +178,10 @@ def unshare() -> list[int]:
             with open(f"/proc/self/{name}", "w") as file:
                 file.write(text)
     _call("mount", None, "/", None, _RECURSIVE | _SLAVE, None)  # the host's later mounts appear, but ours stay here
+    for point, fields, _ in _mount_table():
+        if "unbindable" in fields[6:]:  # or no directory above it could be mounted elsewhere
+            with contextlib.suppress(OSError):
+                _call("mount", None, point, None, _PRIVATE, None)
     return [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in kinds]
 
 

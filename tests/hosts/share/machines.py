@@ -156,7 +156,7 @@ class Machines(Hosts):
 
 def _is_at_root(pid):
     try:
-        return os.readlink(f"/proc/{pid}/cwd") == "/"
+        return os.readlink(f"/proc/{pid}/cwd") == os.readlink(f"/proc/{pid}/root")
     except OSError:
         return False
 

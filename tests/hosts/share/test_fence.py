@@ -134,3 +134,47 @@ def test_the_laptops_interpreter_leads_to_one_in_the_hosts_home():
         for venv in f"{HOME}/envs/laptop", f"{directory}/.venv", f"{HOME}/.local/share/venv":
             lab.check(0, environment(venv, 0))
             lab.check(0, f"{venv}/bin/python main.py", directory)
+
+
+def test_directories_at_the_top_that_the_host_lacks_are_fenced():
+    add_to_root = """
+        mkdir /tmp/staging
+        python -c 'from zmesh._system.mounts import *; rebuild("/", ["/Users", "/Volumes", "/data"], "/tmp/staging")'
+    """
+    fill = f"""
+        for top in /Users /Volumes /data; do mount -t tmpfs -o mode=755 none $top; done
+        cp -a {HOME} /Users/me; mkdir -p /Users/me/p /Users/me/scans /Volumes/disk/set /data/set; chown -R me /Users/me
+    """
+    program = """
+        places = {"~/scans": "/Users/me/scans", "/Volumes/disk/set": "/Volumes/disk", "/data/set": "/data"}
+        for path, expected in places.items():
+            for spelling in path, os.path.expanduser(path):
+                assert f"ZMESH_SHARE={expected}" in error_on(1, lambda: glob.glob(os.path.expanduser(f"{spelling}/*")))
+        assert on(1, lambda: Path("~/p/main.py").expanduser().read_text()) == read(__file__)
+        on(1, os.makedirs, "/Users/me/.tool/models")
+    """
+    with Machines(FULL) as lab:
+        directory = lab.project(program)
+        lab.as_root(0, f"PATH={sys.prefix}/bin:$PATH\n{add_to_root}"), lab.as_root(0, fill)
+        lab.check(0, f"cp {directory}/main.py .; python main.py", "/Users/me/p", HOME="/Users/me")
+        assert lab.path(1, f"{HOME}/.tool/models").is_dir()
+
+
+@pytest.mark.parametrize("is_live", [True, False])
+def test_root_with_the_capabilities_of_a_container(is_live):
+    """The recipes add SYS_ADMIN and /dev/fuse to Docker's defaults."""
+    capabilities = "chown dac_override fowner fsetid kill setgid setuid setpcap net_bind_service sys_chroot mknod"
+    allowed = ",+".join(["-all", *capabilities.split(), *["sys_admin"] * is_live])
+    program = f"""
+        assert on(1, os.getuid) == 0 and on(1, read, "main.py") == read(__file__)
+        assert "Add {HOME}/scans" in error_on(1, glob.glob, "{HOME}/scans/*")
+        if {is_live}:
+            assert on(1, subprocess.getoutput, f"echo x >{{os.getcwd()}}/out") == "" and read("out") == "x\\n"
+        else:
+            assert "read-only snapshot" in error_on(1, subprocess.getoutput, "echo x >out")
+    """
+    with Machines(FULL, start=False) as lab:
+        lab.as_root(1, f"chown -R 0 {HOME}" + "; mount -t tmpfs none /dev; mknod /dev/null c 1 3" * (not is_live))
+        up = f"""zmesh up --host {lab.address(1)} --num-cpus 1 --resources '{{"h1": 1}}'"""
+        lab.check(1, f"setpriv --bounding-set={allowed} {up}", user=0)
+        finish(lab.program(program, before="mkdir ~/scans", share=""))

@@ -54,7 +54,8 @@ def test_without_namespaces_relative_paths_work():
             assert on(host, lambda: (helper.X, read("../data/in"), read("link"))) == (1, "x", "x")
             on(host, write, "out", str(host))
             assert read("out") == str(host)
-        assert "only relative paths" in error_on(1, read, os.path.abspath("absent"))
+        error = error_on(1, os.path.exists, os.path.abspath("absent"))
+        assert "only relative paths" in error and "outside its sandbox or chroot" in error
         import zmesh.data
         assert zmesh.get(zmesh.remote(memo="memo")(lambda: 1).remote()) == 1
         assert zmesh.data.read_text("../data/in").map(dict).take_all() == [{"text": "x"}]
@@ -73,7 +74,7 @@ def test_without_namespaces_relative_paths_work():
         (process.directory / "go").touch()
         status, _, errors = outcome(process)
         assert status == 0, errors
-        assert ["outside its sandbox or chroot" in line for line in errors].count(True) == 1, errors
+        assert not any("user namespaces" in line for line in errors), errors
         script = "echo x >in; zmesh map --share . 'cp {} out; hostname' ::: in 2>/dev/null; cat out"
         assert lab.check(0, script, lab.project()).split() == ["host-1", "x"]
 

@@ -18,7 +18,8 @@ from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import ExplainedError
 from zmesh._runtime.share.settings import Share
-from zmesh._system import seccomp
+from zmesh._runtime.share.zones import Zone, Zones
+from zmesh._system import mounts, seccomp
 from zmesh.exceptions import ConfigError, RuntimeEnvError
 
 LAPTOP = Fence(
@@ -222,3 +223,12 @@ def test_the_newest_temporary_files_are_announced_at_once(tmp_path, monkeypatch)
     assert f"{tmp_path}/late" not in watcher.current().files
     monkeypatch.undo()
     assert f"{tmp_path}/late" in watcher.current().files
+
+
+@pytest.mark.parametrize(("source", "expected"), [("server:/a /", Zone.OWN), ("server:/b /", Zone.FENCED)])
+def test_a_network_file_system_that_both_machines_mount_is_not_fenced(monkeypatch, source, expected):
+    monkeypatch.setattr(mounts, "network_mounts", lambda: dict.fromkeys(["/data", "/Volumes/disk"], source))
+    network = dict.fromkeys(["/data", "/Volumes/disk"], "server:/a /")
+    zones = Zones(SHARE._replace(fence=LAPTOP._replace(network=network)), [*SHARE.roots], [])
+    assert [zones.find(path)[0] for path in ("/data/x", "/Volumes/disk/x")] == [expected] * 2
+    assert zones.find("/Volumes/other")[0] == Zone.FENCED
