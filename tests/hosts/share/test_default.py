@@ -142,7 +142,7 @@ def test_an_unshared_working_directory_is_never_replaced_by_the_hosts(lab):
     program = """
         assert on(1, abs, -1) == 1
         error_on(1, write, "result", "")
-        error_on(1, glob.glob, "*.input")
+        error_on(1, read, "a.input")
     """
     lab.check(0, f"cd /tmp; touch a.input; python {lab.project(program)}/main.py")
     assert not lab.path(1, "/tmp/result").exists()

@@ -39,7 +39,7 @@ def test_tasks_read_the_files_without_a_word(lab):
 def test_a_write_an_omitted_file_and_a_changed_one_fail_the_task(lab):
     program = """
         assert "working_dir" in error_on(1, write, "out", "")
-        assert "/dev/fuse" in error_on(1, os.system, "echo >out 2>/dev/null")
+        assert "/dev/fuse" in error_on(1, os.system, "echo 2>/dev/null >out")
         assert "16 MiB" in error_on(1, glob.glob, "large/*")
         assert "ignored files" in error_on(1, os.path.exists, "ignored/b")
         with zmesh.Executor(1, options={"resources": {"h1": 1}}) as executor:

@@ -107,7 +107,8 @@ class Code:
         """Find a module that the program has imported. The host's own is used only if it has the same source."""
         if name not in self.index.imported:
             return None
-        others = (finder for finder in sys.meta_path if not isinstance(finder, Code | _LateModules))
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # an earlier finder may be the caller
+        others = (finder for finder in later if not isinstance(finder, Code | _LateModules))
         own = next(filter(None, (finder.find_spec(name, None) for finder in others)), None)
         if own is not None and own.has_location and self._may_stand_in(name, own):
             return own
