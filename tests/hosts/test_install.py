@@ -83,7 +83,6 @@ def add_wheel(lab, name, version, value, *, published, extra=""):
     lab.run(f"pip install -q --find-links /tmp/setup {name}=={version}")
 
 
-@pytest.mark.expects_warnings("jobs.omitted_files")  # the job is submitted from the clone of zmesh
 def test_the_commands_of_the_page_work(make_lab):
     lab = make_lab(3)
     clone = lab.path("laptop", f"{HOME}/zmesh")

@@ -112,7 +112,7 @@ print(zmesh.get(rate.options(scheduling_strategy=On("{cluster.node_id(1)}", soft
         assert done.stdout == "0\n", done.stderr
 
 
-def test_an_outdated_copy_of_a_jobs_script_on_a_remote_host_is_reported():
+def test_a_job_of_a_member_never_uses_another_hosts_outdated_copy():
     with Cluster(2) as cluster:
         cluster.up(0, None, "--num-cpus", "0")
         cluster.up(1, 0)
@@ -121,8 +121,7 @@ def test_an_outdated_copy_of_a_jobs_script_on_a_remote_host_is_reported():
             for host, rate in enumerate(rates):
                 shell(cluster, host, f"mkdir -p /tmp/job/lib; echo RATE = {rate} >/tmp/job/lib/rates.py")
             done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", ZMESH, "run", "--", "cat lib/*"])
-            assert done.stdout == "RATE = 1\n"
-            assert ("/tmp/job/lib/rates.py on " in done.stderr) == (rates[0] != rates[1])
+            assert done.stdout == f"RATE = {rates[0]}\n"
 
 
 @pytest.mark.parametrize("port", ["sport 27702", "dport 27700"], ids=["objects", "messages"])

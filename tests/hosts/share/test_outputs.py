@@ -1,0 +1,111 @@
+"""What jobs and libraries write reaches the user from each kind of host, or the program fails and says why."""
+
+import pytest
+
+from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, Machines
+from tests.until import HANGS_S
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module", params=[FULL, NO_NAMESPACES, NO_FUSE])
+def lab(request):
+    with Machines(request.param, request.param) as lab:
+        lab.ability = request.param
+        yield lab
+
+
+def run(lab, script, directory, **variables):
+    process = lab.start(0, script, directory, **variables)
+    output, errors = process.communicate(timeout=3 * HANGS_S)
+    return process.returncode, output.strip(), errors
+
+
+def test_a_job_and_its_tasks_use_its_directories(lab):
+    directory = lab.project("""
+        assert everywhere(lambda host: read("input") + read("../data/input") + read("link")) == ["pdd"] * 3
+        write("../data/of-job", "job")
+        everywhere(lambda host: write(f"of-{host}", os.getcwd()))
+    """)
+    lab.check(0, "printf p >input; mkdir -p ../data; printf d >../data/input; ln -s ~/work/data/input link", directory)
+    for _ in range(2):
+        status, _, errors = run(lab, "zmesh run --share ../data -- python $PWD/main.py", directory)
+        assert lab.path(0, f"{HOME}/work/data/of-job").read_text() == "job", errors
+        if lab.ability == NO_FUSE:
+            assert (status, "read-only snapshot" in errors) == (1, True), errors
+        else:
+            assert (status, len(errors.splitlines())) == (0, 2), errors
+            paths = [lab.path(0, f"{directory}/of-{host}").read_text() for host in range(3)]
+            assert lab.ability != FULL or paths == [directory] * 3
+
+
+def test_a_job_finds_its_files_by_absolute_paths_or_fails(lab):
+    directory = lab.project()
+    lab.check(0, 'echo "ls $PWD 2>/dev/null; exit 0" >list.sh', directory)
+    status, output, errors = run(lab, "zmesh run -- sh list.sh", directory)
+    if lab.ability == NO_NAMESPACES:
+        assert (status, "user namespaces" in errors) == (1, True), errors
+    else:
+        assert (status, output.split()) == (0, ["list.sh", "main.py"]), errors
+
+
+def test_leftovers_lists_and_removes_what_a_job_has_written(lab):
+    directory = lab.project()
+    script = "zmesh job wait $(zmesh job submit -- 'echo x >unfetched'); zmesh leftovers"
+    assert run(lab, script, directory)[1].endswith(f"{directory}/unfetched")
+    assert run(lab, "zmesh leftovers --remove >/dev/null; zmesh leftovers", directory)[:2] == (0, "")
+
+
+STORES = {
+    "task": """
+        store = Store("states")
+        for host in 1, 2:
+            on(host, lambda: store.save("count", store.load("count", 0) + 1))
+        print(store.load("count"))
+    """,
+    "actor": """
+        @zmesh.remote(checkpoint=Store("states"), max_restarts=-1)
+        class Counter:
+            count = 0
+            def add(self):
+                self.count += 2
+                return self.count
+            def __zmesh_save__(self):
+                return self.count
+            def __zmesh_restore__(self, count):
+                self.count = count
+        print(zmesh.get(Counter.options(name="counter", resources={sys.argv[1]: 1}).remote().add.remote()))
+    """,
+    "memo": """
+        double = zmesh.remote(memo="cache", resources={sys.argv[1]: 1})(lambda name: 2 * int(name[1]))
+        zmesh.get(double.remote(sys.argv[1]))
+        print(2 * len(glob.glob("cache/*/*")))
+    """,
+}
+
+
+@pytest.mark.parametrize("user", STORES)
+def test_a_folder_in_the_project_is_the_same_on_all_hosts(lab, user):
+    directory = lab.project(f"        from zmesh.util.checkpoint import Store{STORES[user]}")
+    status, output, errors = run(lab, "python main.py h1; python main.py h2", directory)
+    if lab.ability == NO_FUSE:
+        assert (status, "read-only snapshot" in errors) == (1, True), errors
+    else:
+        assert (status, output.split(), errors) == (0, ["2", "4"], "")
+
+
+def test_the_files_of_trials_arrive_inside_and_outside_the_project(lab):
+    directory = lab.project("""
+        from zmesh import tune
+        def trial(config):
+            with open("log", "a") as log:
+                log.write("x")
+            if read("log") == "x":
+                os._exit(1)
+            return 1
+        for place in None, os.path.abspath("results"):
+            settings = tune.RunConfig(storage_path=place, verbose=0, failure_config=tune.FailureConfig(1))
+            (result,) = tune.Tuner(trial, run_config=settings).fit()
+            print(read(f"{result.path}/log"), result.error)
+    """)
+    assert run(lab, "python main.py", directory) == (0, "xx None\nxx None", "")
