@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from zmesh._api.connection import require_running
 from zmesh._core.effects import Send
@@ -24,6 +24,7 @@ from zmesh._runtime.share import settings
 from zmesh._runtime.share.export.tree import Tree
 from zmesh._runtime.share.settings import Share as Share
 from zmesh._runtime.share.settings import is_below as is_below
+from zmesh._runtime.share.worker import shared
 from zmesh._system.mounts import is_on_network as is_on_network
 from zmesh._wire.messages import JobFiles
 from zmesh.exceptions import ConfigError
@@ -43,6 +44,12 @@ def select(share: Share, tops: Iterable[str], skipped: Collection[str]) -> Selec
     with contextlib.suppress(ConfigError):  # the keys of all meshes
         secrets.append(os.path.dirname(os.path.dirname(keyring_path())))
     return Selection(Tree(share, secrets), tops, skipped)
+
+
+def refuse(paths: Sequence[str], limit: str) -> Callable[[], list[str]]:
+    """In a job's runner, keep its command from using some directories. Return what lists the attempts."""
+    guard = shared.guard_command(paths, limit)
+    return lambda: [note for _, note in guard.take_errors()] if guard else []
 
 
 def keep_host_for(copy: str) -> None:

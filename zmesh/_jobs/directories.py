@@ -6,12 +6,14 @@ import re
 import shlex
 import time
 from collections.abc import Callable, Collection
+from typing import NamedTuple
 
 from zmesh._api import cluster, internal, job_files
 from zmesh._base import stamps
 from zmesh._jobs import hosts
 from zmesh._jobs.record import EMPTY, IN_PLACE, SENT, Chunk, Directory, Order, Upload
 from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._options.variables import portable
 from zmesh.exceptions import MeshError
 
 RENEW_S = 1800.0  # well below `chunks.IN_USE_S`
@@ -19,10 +21,22 @@ RETRY_S = 10.0
 POLL_INTERVAL_S = 1.0
 
 
+class Launch(NamedTuple):
+    """How a job's command is started.
+
+    Attributes:
+        refusals: Returns why the job must fail, even if the command has succeeded.
+    """
+
+    command: list[str]
+    directory: str
+    refusals: Callable[[], list[str]] = list
+
+
 def prepare(
     order: Order, upload: Upload, node: str, attempt: int, variables: dict[str, str], cleanup: contextlib.ExitStack
-) -> tuple[list[str], str]:
-    """Copy the directories that this host lacks. Return a job's command line, and the directory to start it in.
+) -> Launch:
+    """Copy the directories that this host lacks. Return how to start a job in them.
 
     Args:
         variables: Those of the command, which are updated.
@@ -36,7 +50,7 @@ def prepare(
     variables[SHARE_VARIABLE] = os.pathsep.join(upload.named)
     variables["PWD"] = root
     if not lacking:
-        return ["/bin/sh", "-c", order.command], root
+        return Launch(["/bin/sh", "-c", order.command], root)
     if unsent := [directory.path for directory in lacking if directory.state == IN_PLACE]:
         raise MeshError(f"its host lacks {unsent[0]}, which was not uploaded since all hosts had it. Submit it again")
 
@@ -48,7 +62,8 @@ def prepare(
         manifest = {}
     sent = [directory.path for directory in lacking if directory.state == SENT]
     entries = [entry for path in sent for entry in manifest[path]]
-    _, is_mounted = internal.describe_mounts(cluster.status()["mounts"])
+    ability = cluster.status()["mounts"]
+    _, is_mounted = internal.describe_mounts(ability)
     tops = {directory.path: directory.is_named for directory in lacking}
     copy = job_files.copies.create(order.id, attempt, root, tops, entries, is_mounted=is_mounted)
     job_files.keep_host_for(copy)
@@ -57,17 +72,24 @@ def prepare(
         return copy + path if any(job_files.is_below(path, top) for top in sent) else path
 
     is_empty = any(directory.state == EMPTY for directory in lacking)
+    moved = {path: copy + path for path in sent} | {path: locate(real) for path, real in upload.aliases.items()}
     if is_mounted and sent:
         variables["PWD"] = copy + root if is_empty else root
         variables[SHARE_VARIABLE] = os.pathsep.join(dict.fromkeys([*upload.named, *sent, variables["PWD"]]))
-        binds = {path: copy + path for path in sent} | {path: locate(real) for path, real in upload.aliases.items()}
-        command = job_files.launcher.wrap(["/bin/sh", "-c", order.command], binds, variables["PWD"], cleanup)
-        return command, os.sep
+        command = job_files.launcher.wrap(["/bin/sh", "-c", order.command], moved, variables, cleanup)
+        return Launch(command, os.sep)
+    if order.home == node:  # the originals are here
+        moved = {}
+    for name in portable(order.environment).keys() & variables.keys():
+        variables[name] = _with_paths_of_copy(variables[name], moved, separators=":")
     # The cache is a hidden directory, which is shared only by name.
     variables[SHARE_VARIABLE] = os.pathsep.join([copy, *(path for path in upload.named if locate(path) == path)])
     variables["PWD"] = copy + root if is_empty else locate(root)
-    moved = {path: copy + path for path in sent} | {path: locate(real) for path, real in upload.aliases.items()}
-    return ["/bin/sh", "-c", _with_paths_of_copy(order.command, moved)], variables["PWD"]
+    launch = Launch(["/bin/sh", "-c", _with_paths_of_copy(order.command, moved)], variables["PWD"])
+    if not (sent and moved):
+        return launch
+    limit = f"A job on {os.uname().nodename} can use only relative paths, because {''.join(ability[1:])}"
+    return launch._replace(refusals=job_files.refuse(list(moved), limit))
 
 
 def _is_here(directory: Directory) -> bool:
@@ -79,14 +101,18 @@ def _is_here(directory: Directory) -> bool:
     return is_known and stamps.is_shared((directory.path, inode, changed_ns))
 
 
-def _with_paths_of_copy(command: str, moved: dict[str, str]) -> str:
-    """Redirect the absolute paths in a command line, on a host that cannot mount the copy at them."""
+def _with_paths_of_copy(text: str, moved: dict[str, str], separators: str = "") -> str:
+    """Redirect the absolute paths in a command line or a variable, on a host that cannot mount the copy at them.
+
+    Args:
+        separators: Further characters that separate paths.
+    """
     # The quoting of any other path would depend on that of each word.
     paths = sorted((path for path, here in moved.items() if shlex.quote(here) == here), key=len, reverse=True)
     if not paths:
-        return command
-    pattern = rf"""(?<![^\s'"=<>(])({"|".join(map(re.escape, paths))})(?![^\s'"/;&|)])"""
-    return re.sub(pattern, lambda match: moved[match[1]], command)
+        return text
+    pattern = rf"""(?<![^\s'"=<>({separators}])({"|".join(map(re.escape, paths))})(?![^\s'"/;&|){separators}])"""
+    return re.sub(pattern, lambda match: moved[match[1]], text)
 
 
 def keep_contents(node: str, manifests: Callable[[], Collection[Chunk]]) -> None:

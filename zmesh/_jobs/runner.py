@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 import zipfile
+from collections.abc import Callable, Iterator
 
 from zmesh import _system
 from zmesh._api import cluster
@@ -50,6 +51,7 @@ class JobRunner:
         self._log = ""
         self._rotates = True
         self._cleanup = contextlib.ExitStack()
+        self._refusals: Callable[[], list[str]] = list
         self._pipes: list[int] = []  # its stdout, and its stderr if that is kept separate
 
     def start(self, order: Order, node: str, name: str, log: str, attempt: int = 0) -> int:
@@ -66,18 +68,19 @@ class JobRunner:
         environment = _variables(order, node, name)
         package = b"" if order.upload and order.upload.is_packaged else order.package
         directory = job_environment.enter(environment, _unpack(package, log) if package else "", order)
-        command, environment["PWD"] = ["/bin/sh", "-c", order.command], directory
+        launch, environment["PWD"] = directories.Launch(["/bin/sh", "-c", order.command], directory), directory
         if order.upload is not None:
-            command, directory = directories.prepare(order, order.upload, node, attempt, environment, self._cleanup)
-        os.chdir(directory)
+            launch = directories.prepare(order, order.upload, node, attempt, environment, self._cleanup)
+        self._refusals = launch.refusals
+        os.chdir(launch.directory)
         pipes = [os.pipe() for _ in range(2 if order.has_separate_stderr else 1)]
         self._log, self._pipes = log, [reader for reader, _ in pipes]
         # The output of `zmesh run` must be complete, so the manager rotates its log as the client reads it.
         self._rotates = not order.is_followed
         stdout, stderr = pipes[0][1], pipes[-1][1]
         self._pid = os.posix_spawn(
-            command[0],
-            command,
+            launch.command[0],
+            launch.command,
             environment,
             file_actions=[
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
@@ -95,17 +98,24 @@ class JobRunner:
 
     def wait(self) -> int:
         """Wait for the command to exit, and return its exit code, or 128 plus the signal that killed it."""
-        lost_output = False
+        has_failed = False
+
+        def ending() -> Iterator[bytes]:
+            nonlocal has_failed
+            for note in self._refusals():
+                has_failed = True
+                yield os.fsencode(f"zmesh: {note}\n")
+
         try:
-            streams.copy_to_log(self._pipes, self._log, self._pidfd, rotates=self._rotates)
+            streams.copy_to_log(self._pipes, self._log, self._pidfd, rotates=self._rotates, ending=ending())
         except OSError:  # the disk is full
-            lost_output = True
+            has_failed = True
             self.stop()
         select.select([self._pidfd], [], [])
         if not _system.IS_LINUX:  # only on Linux can the node find and kill a worker's descendants
             with contextlib.suppress(ProcessLookupError):
                 _system.signal_group(self._pid, signal.SIGKILL)
-        exit_code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(lost_output)
+        exit_code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(has_failed)
         self._cleanup.close()
         return exit_code if exit_code >= 0 else 128 - exit_code
 

@@ -10,8 +10,8 @@ import glob
 import os
 import select
 from array import array
-from collections.abc import Iterator
-from itertools import pairwise
+from collections.abc import Iterable, Iterator
+from itertools import chain, pairwise
 
 from zmesh._jobs.log_directory import recreate
 
@@ -35,13 +35,16 @@ def rotate(log: str, before: int) -> None:
                 os.unlink(path)
 
 
-def copy_to_log(pipes: list[int], log: str, pidfd: int, *, rotates: bool) -> None:
+def copy_to_log(pipes: list[int], log: str, pidfd: int, *, rotates: bool, ending: Iterable[bytes] = ()) -> None:
     """Copy the pipes [stdout] or [stdout, stderr] of a command to its log, until its `pidfd` is readable.
+
+    Args:
+        ending: Is iterated afterwards, and logged like stderr.
 
     Raises:
         OSError: The log cannot be written.
     """
-    chunks, offset = _chunks(pipes, pidfd), 0
+    chunks, offset = chain(_chunks(pipes, pidfd), ((len(pipes) - 1, data) for data in ending)), 0
     chunk = next(chunks, None)
     while chunk is not None:
         recreate(os.path.dirname(log))

@@ -29,7 +29,7 @@ def test_a_job_and_its_tasks_use_its_directories(lab):
     """)
     lab.check(0, "printf p >input; mkdir -p ../data; printf d >../data/input; ln -s ~/work/data/input link", directory)
     for _ in range(2):
-        status, _, errors = run(lab, "zmesh run --share ../data -- python $PWD/main.py", directory)
+        status, _, errors = run(lab, "PYTHONPATH=$PWD zmesh run --share ../data -- python $PWD/main.py", directory)
         assert lab.path(0, f"{HOME}/work/data/of-job").read_text() == "job", errors
         if lab.ability == NO_FUSE:
             assert (status, "read-only snapshot" in errors) == (1, True), errors
@@ -43,10 +43,10 @@ def test_a_job_finds_its_files_by_absolute_paths_or_fails(lab):
     directory = lab.project()
     lab.check(0, 'echo "ls $PWD 2>/dev/null; exit 0" >list.sh', directory)
     status, output, errors = run(lab, "zmesh run -- sh list.sh", directory)
-    if lab.ability == NO_NAMESPACES:
-        assert (status, "user namespaces" in errors) == (1, True), errors
-    else:
+    if lab.ability == FULL:
         assert (status, output.split()) == (0, ["list.sh", "main.py"]), errors
+    else:
+        assert (status, "can use only relative paths, because" in errors) == (1, True), errors
 
 
 def test_leftovers_lists_and_removes_what_a_job_has_written(lab):

@@ -134,6 +134,18 @@ class Shared:
             self._guard.tell("rules", os.getpid(), *rules)
             self._guard.tell("temporary", self._temporary.files)
 
+    def guard_command(self, paths: Sequence[str], limit: str) -> "Guard | None":
+        """In the runner of a job, refuse some directories to its command. Return None if this host cannot."""
+        from zmesh._runtime.share.guard import Guard
+
+        try:
+            guard = Guard(self._helper)
+        except OSError:
+            return None
+        share = Share(dict.fromkeys(paths, ()), {}, [])
+        guard.tell("rules", os.getpid(), share, paths, self._directories, limit, limit, "")
+        return guard
+
     @property
     def _has_namespace(self) -> bool:
         return bool(self.view.status_file) and not self.view.limit

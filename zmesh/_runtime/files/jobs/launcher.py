@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from zmesh import _system
 from zmesh._options.limits import JOB_NAMESPACES_VARIABLE
 from zmesh._runtime.files.cache import cache_root
+from zmesh._runtime.files.changes import is_environment
 from zmesh._runtime.share import namespace, ssh_config, zones
 from zmesh._runtime.share.settings import is_below, outermost
 from zmesh._system import mounts
@@ -20,8 +21,10 @@ from zmesh._system import mounts
 _BOOT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.files.jobs.launcher import main; main()"
 
 
-def wrap(command: list[str], binds: Mapping[str, str], directory: str, cleanup: contextlib.ExitStack) -> list[str]:
-    """Return a command line that runs another in a directory.
+def wrap(
+    command: list[str], binds: Mapping[str, str], variables: Mapping[str, str], cleanup: contextlib.ExitStack
+) -> list[str]:
+    """Return a command line that runs another in the directory PWD of its variables.
 
     Args:
         binds: For each path to provide, the directory that is to appear there.
@@ -33,7 +36,9 @@ def wrap(command: list[str], binds: Mapping[str, str], directory: str, cleanup: 
     for path in map(os.path.realpath, outer):
         if (base := namespace.base_of(path, cleanup)) != path:
             added.setdefault(base, []).append(path)
-    own = [path for path in (*zones.own_paths([*binds, directory]), cache_root()) if os.path.isdir(path)]
+    directory = variables["PWD"]
+    environments = filter(is_environment, map(os.path.dirname, os.get_exec_path(variables)))
+    own = filter(os.path.isdir, (*zones.own_paths([*binds, directory]), *environments, cache_root()))
     kept = [path for path in own if any(is_below(path, top) and path != top for top in binds)]
     search_path = [*sys.path, os.path.dirname(os.path.dirname(os.path.dirname(mounts.__file__)))]
     plan = json.dumps([added, binds, outermost(kept), os.path.join(cache_root(), "unlocked"), directory])
