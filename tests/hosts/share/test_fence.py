@@ -89,6 +89,30 @@ def test_the_override_makes_a_directory_each_hosts_own(site):
     assert site.path(2, "/home/other/downloads/model").read_text() == "2"
 
 
+def test_the_override_may_lie_around_a_shared_directory_or_in_one(site):
+    program = """
+        for host in 1, 2:
+            assert on(host, lambda: Path("~/both/a.txt").expanduser().read_text()) == "host\\n"
+            assert on(host, read, "main.py") == read("main.py")
+            if not os.environ["LIMIT"]:
+                assert on(host, lambda: (write("cache/x", "x"), os.listdir("cache"))[1]) == ["x"]
+        assert not os.path.exists("cache")
+    """
+    finish(site.program(program, before="mkdir -p ~/both", ZMESH_PER_HOST="~:cache", LIMIT=site.limit))
+
+
+def test_a_directory_that_the_program_creates_is_no_longer_the_hosts_alone(site):
+    program = """
+        save = lambda name: write(os.path.expanduser(f"~/own/{name}"), "")
+        on(1, save, "first"), on(2, save, "first")
+        os.mkdir(own := os.path.expanduser("~/own"))
+        errors = [error_on(host, save, "second") for host in (1, 2)]
+        os.rmdir(own)
+        assert all(f"Add {own} to" in error for error in errors)
+    """
+    finish(site.program(program))
+
+
 def test_there_is_no_fence_under_as_ray_or_if_all_is_each_hosts_own(site):
     directory = site.project("assert on(1, read, '/mnt/both/a.txt') == 'host\\n'")
     site.check(0, "zmesh as-ray python main.py; ZMESH_PER_HOST=/ python main.py", directory)

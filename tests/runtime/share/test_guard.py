@@ -5,8 +5,10 @@ import os
 import signal
 import sqlite3
 import subprocess
+import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -232,3 +234,11 @@ def test_a_network_file_system_that_both_machines_mount_is_not_fenced(monkeypatc
     zones = Zones(SHARE._replace(fence=LAPTOP._replace(network=network)), [*SHARE.roots], [])
     assert [zones.find(path)[0] for path in ("/data/x", "/Volumes/disk/x")] == [expected] * 2
     assert zones.find("/Volumes/other")[0] == Zone.FENCED
+
+
+def test_a_hosts_editable_packages_and_the_directories_of_its_variables_are_its_own(monkeypatch):
+    monkeypatch.setitem(sys.modules, "__editable___x_finder", SimpleNamespace(MAPPING={"x": "/data/src/x"}))
+    monkeypatch.setenv("HF_HOME", "/data/models"), monkeypatch.setenv("INPUT", "/data/input")
+    zones = Zones(SHARE, [*SHARE.roots], [])
+    found = [zones.find(f"/data/{name}/a")[0] for name in ("src/x", "models", "input")]
+    assert found == [Zone.OWN, Zone.OWN, Zone.FENCED]

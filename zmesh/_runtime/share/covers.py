@@ -7,7 +7,7 @@ from typing import Any
 
 from zmesh._runtime.share import namespace
 from zmesh._runtime.share.mount.calls import Future
-from zmesh._runtime.share.zones import Zones
+from zmesh._runtime.share.zones import Zone, Zones
 
 
 class Covers:
@@ -30,6 +30,7 @@ class Covers:
         self._place = place
         self._readers = readers
         self._version = 0
+        self._displaced: set[str] = set()
         self._placeholders: dict[str, contextlib.ExitStack] = {}
         self._mounting: dict[int, Future] = {}  # by the ID of the process
         cleanup.callback(self._release_all_but, {})
@@ -40,6 +41,7 @@ class Covers:
             self._version = version
             self._release_all_but(files)
             added = [path for path in files if path not in self.kinds and self._hold(path, *files[path])]
+            added += [spelling for path in files for spelling in self._displaced_by(path)]
             if added:
                 self.mount({path: self._place + path for path in added})
         await self.mounted()
@@ -58,6 +60,13 @@ class Covers:
             if path not in files or files[path][0] != is_directory:
                 del self.kinds[path]
                 self._placeholders.pop(path).close()
+
+    def _displaced_by(self, path: str) -> list[str]:
+        """Return the directories that only this host had, until the program's machine got one of this name."""
+        spellings = [one for one in self._zones.spellings(path) if self._zones.find(one)[0] is Zone.FENCED]
+        found = [one for one in spellings if one not in self._displaced and os.path.isdir(one)]
+        self._displaced.update(found)
+        return found
 
     def _hold(self, path: str, is_directory: bool, is_new: bool) -> bool:
         if os.path.dirname(path) not in self._zones.fence.temporary or not self._zones.takes(path, is_new=is_new):

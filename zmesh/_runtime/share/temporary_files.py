@@ -23,17 +23,18 @@ FILES_MAX = 100  # the newest are fenced
 PEERS_MAX = 10_000
 SCAN_SHARE, SCAN_CREDIT_S = 0.05, 0.25  # of the time may go into listing directories, and so much at once
 _TICK_NS = 20_000_000  # within which a further change may leave a directory's times as they are
-_CACHES = r"\.|zmesh-\d+$|(torchinductor|hsperfdata)_"  # what tools keep for each account, as in a home's hidden files
+_CACHES = r"\.|zmesh-\d+$|pymp-|(torchinductor|hsperfdata)_"  # what tools keep for themselves
 
 
 class Watcher:
-    """Lists the user's entries of the temporary directories, and the new ones of the home directory."""
+    """Lists the user's entries of the temporary directories, and the new ones of the fenced directories."""
 
     def __init__(self, fields: Sequence[Any]) -> None:
         fence = Fence(*fields)
         self._ignored = {directory: set[str]() for directory in fence.temporary}
-        if (names := fence.tops.get(fence.home)) is not None:
-            self._ignored[fence.home] = {*names}
+        self._ignored |= {
+            top: {*names} for top, names in fence.tops.items() if names is not None and os.access(top, os.W_OK)
+        }
         self._began_ns = time.time_ns() - int(1e9 * (time.monotonic() - _system.started_at(os.getpid()))) - _TICK_NS
         self._listed_ns: dict[str, int] = {}  # the time of each directory when it was listed
         self._entries: dict[str, dict[tuple[str, int], os.stat_result]] = {}  # of each directory, by (path, inode)

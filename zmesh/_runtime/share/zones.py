@@ -119,6 +119,8 @@ def _environment(home: str) -> Iterator[str]:
     """Yield the paths on the node's import path and in those of its variables that programs do not replace."""
     portable = {*variables.portable(os.environ), "PWD", "OLDPWD"}
     values = [value for name, value in os.environ.items() if name not in portable and not name.startswith("ZMESH_")]
+    finders = [module for name, module in sys.modules.copy().items() if name.startswith("__editable__")]
+    values += [path for module in finders for path in getattr(module, "MAPPING", {}).values()]  # of setuptools
     holding_home = {*ancestors(home), *ancestors(os.path.realpath(home))}
     for path in {*sys.path, *os.pathsep.join(values).split(os.pathsep)}:
         if path.startswith("/") and not path.startswith("//"):
