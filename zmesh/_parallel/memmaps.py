@@ -155,9 +155,11 @@ def _file_identity(path: Any) -> tuple[str, int, int] | None:
     The identity differs between hosts even on a network file system, because two hosts that map the same file would
     overwrite each other's writes. The program's shared directories merge them.
     """
+    if path is None or internal.is_fenced(here := internal.locate(os.fspath(path))):
+        return None
     try:
-        status = os.stat(internal.locate(os.fspath(path)))
-    except (OSError, TypeError):
+        status = os.stat(here)
+    except OSError:
         return None
     if internal.is_shared(os.fspath(path)):
         return "shared", 0, status.st_ino & stamps.INODE_MASK

@@ -306,23 +306,6 @@ def may_be_locked(fd: int) -> bool:
     return True
 
 
-def files_open_for_writing() -> set[str]:
-    """Return the real paths of the files to which this user's other processes can write."""
-    paths = set()
-    for pid in {*filter(str.isdigit, os.listdir("/proc"))} - {str(os.getpid())}:
-        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as links:
-            for link in links:
-                with contextlib.suppress(OSError):
-                    if link.stat(follow_symlinks=False).st_mode & 0o200:  # a link has the mode of its descriptor
-                        paths.add(os.readlink(link))
-    return paths
-
-
-def _is_write_only(pid: str, fd: str) -> bool:
-    with open(f"/proc/{pid}/fdinfo/{fd}") as lines:
-        return any(line.startswith("flags:") and int(line.split()[1], 8) & os.O_WRONLY for line in lines)
-
-
 def descriptor_path(pid: int, fd: int) -> str:
     """Return the path by which other processes can open a descriptor of a process; "" if there is none."""
     return f"/proc/{pid}/fd/{fd}"

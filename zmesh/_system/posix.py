@@ -253,18 +253,6 @@ def may_be_locked(fd: int) -> bool:
     return True
 
 
-def files_open_for_writing() -> set[str]:
-    """Only this process's descendants count, however they have opened a file."""
-    import psutil
-
-    paths: set[str] = set()
-    with contextlib.suppress(psutil.Error, OSError):
-        for child in psutil.Process().children(recursive=True):
-            with contextlib.suppress(psutil.Error, OSError):
-                paths.update(file.path for file in child.open_files())
-    return paths
-
-
 def descriptor_path(pid: int, fd: int) -> str:
     """There is none."""
     return ""

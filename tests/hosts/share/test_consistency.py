@@ -14,7 +14,7 @@ def test_directories_have_their_own_paths_and_hosts_keep_no_trace(lab):
         import helper
         def work(name):
             subprocess.run(["cp", Path(__file__).with_name("in.txt"), f"/mnt/disk/data/{name}"], check=True)
-            write(Path.home() / "own", "the home directory stays writable")
+            write(Path.home() / ".own", "hidden entries of the home directory are each host's own")
             return os.getcwd(), helper.value(), read(f"/home/me/alias/{name}"), read(f"data/{name}")
         for host in 1, 2:
             assert on(host, work, host) == (os.getcwd(), 7, "x", "x") and read(f"/mnt/disk/data/{host}") == "x"

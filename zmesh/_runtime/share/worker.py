@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from time import monotonic
@@ -88,7 +89,8 @@ class Shared:
             handlers: Those of the worker's reactor.
         """
         self._helper, self._directories, self._handlers = helper, directories, handlers
-        self._zones = Table(*self.view.zones) if self.view.zones else None
+        if self.view.zones:
+            self._use_zones(Table(*self.view.zones))
         stamps.is_fenced = self.is_fenced
         if self.view.status_file:
             self._status, self.is_mounted = os.open(self.view.status_file, os.O_RDONLY), True
@@ -130,7 +132,7 @@ class Shared:
         if self._guard is not None:
             if not self._has_namespace:
                 with self._guard.lifted():
-                    self._zones = Zones(share, lacking, self._directories)
+                    self._use_zones(Zones(share, lacking, self._directories))
             self._guard.tell("rules", os.getpid(), *rules)
             self._guard.tell("temporary", self._temporary.files)
 
@@ -145,6 +147,11 @@ class Shared:
         share = Share(dict.fromkeys(paths, ()), {}, [])
         guard.tell("rules", os.getpid(), share, paths, self._directories, limit, limit, "")
         return guard
+
+    def _use_zones(self, zones: Table) -> None:
+        self._zones = zones
+        # A node that `python -m` has started in the home directory has that on its import path.
+        sys.path[:] = [path for path in sys.path if not self.is_fenced(path)]
 
     @property
     def _has_namespace(self) -> bool:
