@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 APPENDER = """
     @zmesh.remote(resources={"h1": 1})
     def append():
-        with open(Path.home() / f"closed-{Path.cwd().name}", "a", 1) as closed:
+        with open(Path.home() / f".closed-{Path.cwd().name}", "a", 1) as closed:
             n = 0
             while os.path.exists("main.py") and not os.path.exists("stop"):
                 with open("log", "a") as file:
@@ -39,7 +39,7 @@ def await_progress(process):
 
 
 def check_records(lab, process):
-    closed = lab.path(1, f"/home/me/closed-{process.directory.name}").read_text().splitlines()
+    closed = lab.path(1, f"/home/me/.closed-{process.directory.name}").read_text().splitlines()
     assert len(records(process)) == len({*records(process)})
     assert {*closed} <= {*records(process)}
 
