@@ -64,7 +64,8 @@ class Covers:
     def _displaced_by(self, path: str) -> list[str]:
         """Return the directories that only this host had, until the program's machine got one of this name."""
         spellings = [one for one in self._zones.spellings(path) if self._zones.find(one)[0] is Zone.FENCED]
-        found = [one for one in spellings if one not in self._displaced and os.path.isdir(one)]
+        covered = self._displaced | self._zones.zones.keys()  # a second cover would hide the mounts below the first
+        found = [one for one in spellings if one not in covered and os.path.isdir(one)]
         self._displaced.update(found)
         return found
 
