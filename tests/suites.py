@@ -151,6 +151,8 @@ SAMPLES = {
         "tests/hosts/test_process_changes.py::",
         *(f"tests/hosts/share/test_{name}.py::" for name in ("consistency", "default", "interfaces", "snapshots")),
         "tests/hosts/share/test_generated.py::test_operations_have_their_local_outcomes",
+        "tests/hosts/share/test_fence.py::test_a_use_has_its_local_outcome_or_names_what_to_paste[full]",
+        "tests/hosts/share/test_fence.py::test_actors_nested_tasks_and_new_interpreters_are_fenced",
         "tests/hosts/share/test_faults.py::test_a_task_is_retried_after_a_kill[mount]",
         "tests/hosts/test_differences.py::test_each_variable_of_the_shell",
         "tests/hosts/test_integrations.py::test_process_pool_map",

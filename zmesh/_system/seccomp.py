@@ -71,8 +71,8 @@ _CALLS = {
     "renameat2": _Call(316, 276, Use.CHANGE, ((0, 1), (2, 3))),
     "link": _Call(86, None, Use.CHANGE, ((None, 0), (None, 1))),
     "linkat": _Call(265, 37, Use.CHANGE, ((0, 1), (2, 3))),
-    "symlink": _Call(88, None, Use.CHANGE, ((None, 0), (None, 1))),
-    "symlinkat": _Call(266, 36, Use.CHANGE, ((None, 0), (1, 2))),
+    "symlink": _Call(88, None, Use.CHANGE, ((None, 1),)),
+    "symlinkat": _Call(266, 36, Use.CHANGE, ((1, 2),)),
 }
 _MACHINES = {"x86_64": (0xC000003E, 317), "aarch64": (0xC00000B7, 277)}  # AUDIT_ARCH, and the number of `seccomp`
 _LOAD, _JUMP_IF_EQUAL, _JUMP_IF_SET, _RETURN = 0x20, 0x15, 0x45, 0x06
@@ -194,15 +194,18 @@ class Listener:
         if not isinstance(use, Use):
             flags = arguments[use] if use else struct.unpack("=Q", self._read(thread, arguments[2], 8))[0]
             use = _use_of(flags)
-        for index, (directory, argument) in enumerate(call.paths):
-            path = "." if argument is None else self._read_path(thread, arguments[argument])
-            is_target = index == 0 and name.startswith("symlink")
-            if not path or (is_target and path[0] != "/"):
+        for directory, argument in call.paths:
+            if not (path := "." if argument is None else self._read_path(thread, arguments[argument])):
                 continue
             if path[0] != "/":
                 fd = _AT_FDCWD if directory is None else (arguments[directory] + (1 << 31)) % (1 << 32) - (1 << 31)
                 path = os.readlink(f"/proc/{thread}/cwd" if fd == _AT_FDCWD else f"/proc/{thread}/fd/{fd}") + "/" + path
-            yield os.path.normpath("/" + path.lstrip("/")), Use.EXAMINE if is_target else use
+            yield _normalized(path), use
+            if name.startswith("symlink"):  # the later uses of the link will not show where it leads
+                yield (
+                    _normalized(os.path.join(os.path.dirname(path), self._read_path(thread, arguments[0]))),
+                    Use.EXAMINE,
+                )
 
     def _read_path(self, thread: int, address: int) -> str:
         data = self._read(thread, address, _USUAL_PATH_BYTES) if address else b"\0"
@@ -224,6 +227,10 @@ class Listener:
     def _forget(self, thread: int) -> None:
         if thread in self._memories:
             os.close(self._memories.pop(thread))
+
+
+def _normalized(path: str) -> str:
+    return os.path.normpath("/" + path.lstrip("/"))
 
 
 def _use_of(flags: int) -> Use:

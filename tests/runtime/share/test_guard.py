@@ -95,6 +95,13 @@ def test_so_does_a_look_at_the_programs_paths_in_another_thread(guarded, path, e
         guarded(look)
 
 
+@pytest.mark.parametrize("target", ["/data/x", "../" * 20 + "data/x"])
+def test_so_does_a_link_to_them(guarded, tmp_path_factory, target):
+    link = tmp_path_factory.mktemp("links") / "link"
+    with pytest.raises(PermissionError, match="Add /data to"):
+        guarded(lambda: subprocess.getoutput(f"ln -s {target} {link}"))
+
+
 def test_right_uses_pass_and_are_reported(guarded):
     def work():
         os.makedirs(".", exist_ok=True)
