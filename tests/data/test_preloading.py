@@ -1,4 +1,4 @@
-"""A host imports a heavy package once for all workers of a program's datasets."""
+"""A host imports a heavy package once for all workers of a program's datasets and pools."""
 
 import mmap
 import platform
@@ -74,3 +74,27 @@ def test_actors_tasks_and_later_executions_share_one_import(packages):
 def test_a_model_reuses_the_memory_of_its_activations(packages):
     pages = (12 << 20) // mmap.PAGESIZE  # of one of them
     assert int(subprocess.check_output([sys.executable, "-c", RETAINING, packages])) < pages
+
+
+POOLS = """
+import os, sys
+sys.path.append(sys.argv[1])
+import zmesh
+from library.on_demand import importer
+from zmesh.util.multiprocessing import Pool
+
+def describe(_):
+    return importer(), os.getpid()
+
+zmesh.init(num_cpus=2)
+rows = []
+for make in (Pool, Pool, zmesh.Executor):
+    with make(2) as pool:
+        rows += pool.map(describe, range(4))
+importers, workers = map(set, zip(*rows))
+print(len(importers), importers.isdisjoint(workers))
+"""
+
+
+def test_the_workers_of_pools_share_one_import(packages):
+    assert subprocess.check_output([sys.executable, "-c", POOLS, packages], text=True) == "1 True\n"

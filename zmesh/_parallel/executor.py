@@ -180,6 +180,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
         self._initial.record()
+        self._placement.prepare_for(function, self._initializer)
         return self._capturer.capture(function)
 
     def _add(self, call: Call) -> None:

@@ -1,5 +1,6 @@
 """Chooses the hosts of an Executor's workers. They reserve no CPUs, so the scheduler would put them anywhere."""
 
+import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
@@ -29,6 +30,11 @@ class _PreferredNode(NamedTuple):
         return (f"{NODE}{self.node}",)
 
 
+@functools.lru_cache(16)
+def _preloading(modules: tuple[str, ...]) -> type[Worker]:
+    return type(Worker.__name__, (Worker,), {"__preload__": modules})
+
+
 class Placement:
     """Gives each host workers in proportion to its CPUs, unless the user's options decide where they run.
 
@@ -38,13 +44,24 @@ class Placement:
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
-        factory: Any = remote(Worker)
-        self._is_own = not options.get("name")  # a named actor may belong to another process
-        self._classes = {"": factory.options(**{"num_cpus": 0, "scheduling_strategy": "SPREAD", **options})}
+        self._options = {"num_cpus": 0, "scheduling_strategy": "SPREAD", **options}
+        self._use(Worker)
+        self._knows_work = False
         is_tied = any(options.get(name) for name in (*_STRATEGY_OPTIONS, "label_selector"))
         self.is_automatic = not is_tied and not any(options.get(name) for name in _PLACING_OPTIONS)
         task = as_task(self._classes[""]._options)
         self.needs = {} if is_tied else needs_of(replace(task, num_cpus=task.num_cpus or 1))  # it uses a CPU anyway
+
+    def _use(self, cls: type[Worker]) -> None:
+        factory: Any = remote(cls)
+        self._classes = {"": factory.options(**self._options)}
+
+    def prepare_for(self, *functions: Any) -> None:
+        """Let each host import the heavy packages of the pool's first work once, for all its workers."""
+        if not self._knows_work:
+            self._knows_work = True
+            if modules := internal.heavy_modules(functions):
+                self._use(_preloading(tuple(modules)))
 
     def choose(self, cpus: Mapping[str, float], occupied: Iterable[str]) -> str:
         """Return the node for another worker, or "" to leave the choice to the scheduler.
