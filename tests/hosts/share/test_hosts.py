@@ -178,6 +178,21 @@ def test_a_link_that_leaves_can_be_listed_and_examined_but_not_resolved(lab):
     finish(lab.program(program, before=before))
 
 
+@pytest.mark.parametrize("kind", [FULL, NO_NAMESPACES])
+def test_a_link_into_a_fenced_directory_can_be_read_but_its_target_cannot_be_used(kind):
+    program = """
+        assert on(1, os.readlink, "sub/data") == os.readlink("sub/data")
+        assert "data -> /" in on(1, subprocess.getoutput, "ls -l sub")
+        assert on(1, subprocess.call, "tar cf sub.tar sub".split()) == 0
+        assert "ZMESH_SHARE" in error_on(1, glob.glob, "sub/data/*")
+        assert "ZMESH_SHARE" in error_on(1, lambda: glob.glob(os.readlink("sub/data") + "/*"))
+        assert "ZMESH_SHARE" in error_on(1, lambda: glob.glob(os.path.realpath("other/relative") + "/*"))
+    """
+    before = "mkdir -p ~/datasets sub other; touch ~/datasets/in; ln -s ~/datasets sub/data"
+    with Machines(kind) as lab:
+        finish(lab.program(program, before=f"{before}; ln -sr ~/datasets other/relative"))
+
+
 def test_ssh_cuda_and_the_rest_of_a_rebuilt_directory_work_in_the_namespace():
     setup = f"""
         mount -t tmpfs -o mode=755 none /etc/ssh; mkdir /etc/ssh/conf.d /mnt/bin /mnt/unbindable

@@ -42,6 +42,10 @@ class Fence(NamedTuple):
         """Return the innermost fenced or temporary directory that holds a path, or ""."""
         return next((above for above in ancestors(path) if above in self.tops or above in self.temporary), "")
 
+    def covers(self, path: str) -> bool:
+        """Return whether a path is in a fenced directory, and not in a hidden one of a home."""
+        return self.top_of(path) in self.tops and not any(map(self.is_hidden, ancestors(path)))
+
     def directory_to_add(self, path: str, *, is_directory: bool) -> str:
         """Return the highest directory that holds a path and may be shared, short of all disks. Otherwise ""."""
         directory = path if is_directory else os.path.dirname(path)

@@ -41,6 +41,7 @@ class Link(NamedTuple):
     target: bytes
     refusal: str = ""  # why hosts cannot follow it
     outside: Attributes | None = None  # of what it leads to, if that exists
+    is_fenced: bool = False  # a task that uses the target's own path fails too
 
 
 class Tree:
@@ -299,11 +300,11 @@ class Tree:
         line = f":\n    {fence.line_to_add(shown(directory))}" if fence else ""
         note = f"The link {shown(path)} leaves the shared directories. Add {shown(directory)} to {SHARE_VARIABLE}"
         try:
-            return Link(
-                target, f"{note}, or list the link in {_IGNORE_FILE}{line}", self.identities.attributes(os.stat(joined))
-            )
+            attributes = self.identities.attributes(os.stat(joined))
         except OSError:
             return Link(target, f"{note} once {shown(real)} exists")
+        is_fenced = fence is not None and fence.covers(os.fsdecode(plain))
+        return Link(target, f"{note}, or list the link in {_IGNORE_FILE}{line}", attributes, is_fenced)
 
     def _root_of(self, path: bytes) -> bytes:
         for root in self._roots:

@@ -261,7 +261,7 @@ class Names:
         horizon_s = self._listings.horizon(self._files.workers.of(request.thread))
         if node.link is None or node.link.asked_s <= horizon_s or node.link.error is not None:
             node.link = self._calls.call("readlink", node.place())
-        target, note, outside = await node.link
+        target, note, outside, is_fenced = await node.link
         if not note:
             return _translate(target, self._moved)
         is_reading = await self._kernel.is_reading_link(request.thread)
@@ -269,6 +269,8 @@ class Names:
             if is_reading:
                 return bytes(target)
             raise ExplainedError(errno.ENOENT, note)
+        if is_reading and is_fenced and (target.startswith(b"/") or not self._moved):
+            return bytes(target)
         refusal = ExplainedError(errno.EACCES, note, fails_task=True)
         if is_reading is not False:  # with its target, as from `realpath`, a task would use this host's own files
             raise refusal
