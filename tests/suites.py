@@ -149,6 +149,8 @@ SAMPLES = {
     "hosts-sample": (
         "tests/hosts/test_files.py::",
         "tests/hosts/test_process_changes.py::",
+        "tests/hosts/share/test_outputs.py::test_a_job_and_its_tasks_use_its_directories[full]",
+        "tests/hosts/share/test_outputs.py::test_the_files_of_trials_arrive_inside_and_outside_the_project[full]",
         *(f"tests/hosts/share/test_{name}.py::" for name in ("consistency", "default", "interfaces", "snapshots")),
         "tests/hosts/share/test_generated.py::test_operations_have_their_local_outcomes",
         "tests/hosts/share/test_fence.py::test_a_use_has_its_local_outcome_or_names_what_to_paste[full]",

@@ -10,7 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from zmesh._base import stamps
 from zmesh._jobs import directories, downloads
+from zmesh._jobs.job_table import JobTable
+from zmesh._jobs.record import IN_PLACE, SENT, Directory, Order, Record, Upload
+from zmesh._replication.table import Member
 from zmesh._runtime.files.changes import Kind
 from zmesh._runtime.files.jobs import chunks, copies, manifest, selection
 from zmesh._runtime.files.jobs.placing import Download
@@ -259,3 +263,31 @@ def test_without_namespaces_the_paths_of_a_command_lead_into_the_copy():
     command = "cat /p/a '/data' /p2 host:/p >/p"
     moved = {"/p": "/c/p", "/data": "/c/data"}
     assert directories._with_paths_of_copy(command, moved) == "cat /c/p/a '/c/data' /p2 host:/p >/c/p"
+
+
+@pytest.mark.parametrize(
+    ("state", "had_it", "change", "is_here"),
+    [
+        (SENT, True, "touched", True),
+        (SENT, True, "replaced", False),
+        (IN_PLACE, True, "replaced", True),
+        (IN_PLACE, False, "", True),
+        (IN_PLACE, False, "touched", False),  # it may be a clone
+    ],
+)
+def test_a_host_uses_only_the_very_directory(project, state, had_it, change, is_here):
+    directory = Directory(str(project), state, False, stamps.stamp(str(project))[1:], [os.uname().nodename] * had_it)
+    time.sleep(0.02)
+    if change == "touched":
+        (project / "new").touch()
+    elif change == "replaced":
+        project.rename(project.with_name("old"))
+        project.mkdir()
+    assert directories._is_here(directory) == is_here
+
+
+def test_a_job_is_not_placed_on_a_host_without_room_for_its_files():
+    table, member = JobTable("a"), Member({"CPU": 1.0}, {"CPU": 1.0})
+    table.merge([Record(Order("job", "", "true", upload=Upload("/project", [], [], unfit=["a"])))])
+    table.step({"a": member}, [], 0.0)
+    assert (table.records["job"].node, "with room for its files" in table.records["job"].why) == ("", True)

@@ -97,8 +97,12 @@ def _is_here(directory: Directory) -> bool:
     if not directory.stamp:
         return False
     inode, changed_ns = directory.stamp
-    is_known = os.uname().nodename in directory.hosts or job_files.is_on_network(directory.path)
-    return is_known and stamps.is_shared((directory.path, inode, changed_ns))
+    stamp, had_it = (directory.path, inode, changed_ns), os.uname().nodename in directory.hosts
+    if had_it and directory.state == IN_PLACE:  # it may have been replaced since, as by a new checkout
+        return os.path.isdir(directory.path)
+    if had_it or job_files.is_on_network(directory.path):
+        return stamps.is_shared(stamp)
+    return stamps.is_unchanged(stamp)
 
 
 def _with_paths_of_copy(text: str, moved: dict[str, str], separators: str = "") -> str:

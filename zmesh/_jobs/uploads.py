@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from zmesh._api import job_files
+from zmesh._api import internal, job_files
 from zmesh._base import stamps
 from zmesh._base.plural import plural, some
 from zmesh._jobs import hosts
@@ -52,16 +52,17 @@ def upload(
     managers = {node: managers[node] for node in seen}
     able = [node for node in managers if _can_run(order, members[node]["total"])]
 
-    directories = []
+    has_pool, directories = internal.planned_pool_cpus() > 0, []
     for index, (path, stamp) in enumerate(zip(paths, before, strict=True)):
         # Hosts from one image have equal inode numbers, but not a ctime from just now.
         now = stamps.read(path)
         having = [node for node in seen if stamps.matches(stamp, seen[node][index])]
         having = [node for node in having if stamps.matches(seen[node][index], now)]
         is_copy_wanted = project is not None and path == root
+        is_on_later_hosts = not has_pool or job_files.is_on_network(path)
         if not share.contains(path):
             state = EMPTY
-        elif able and set(able) <= set(having) and not is_copy_wanted:
+        elif able and set(able) <= set(having) and is_on_later_hosts and not is_copy_wanted:
             state = IN_PLACE
         else:
             state = SENT
