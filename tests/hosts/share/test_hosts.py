@@ -157,7 +157,7 @@ def test_hidden_files_and_links_that_leave(lab):
         os.symlink("/mnt/unplugged/data", "dangling")
         assert "Add /mnt/unplugged" in error_on(1, read, "dangling") and not on(1, os.path.exists, "dangling")
         with zmesh.Executor(1) as executor:
-            assert "Add /etc to ZMESH_SHARE" in str(executor.submit(os.path.exists, "outside/passwd").exception())
+            assert "Add /etc to ZMESH_SHARE" in error_on(0, executor.submit(os.path.exists, "outside/passwd").result)
             assert executor.submit(os.path.exists, "main.py").result()
     """
     finish(lab.program(program, before="touch .env; echo .env >.zmeshignore; echo '*' >.gitignore; ln -s /etc outside"))
