@@ -120,7 +120,6 @@ class DataParallelTrainer:
         # Under torchrun, only rank 0 writes results.
         if self._scaling.least == 0 and RankInfo.from_environment().rank > 0:
             return Result({}, return_value=self._fit_inline(name, self._first, lambda report: None))
-        self._run.check_storage()
         run = RunRecorder(self._run, name, self._first)
         try:
             run.record_config(self._arguments[0] if self._arguments else {})

@@ -20,6 +20,7 @@ from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import ExplainedError
 from zmesh._runtime.share.settings import Share
+from zmesh._runtime.share.supervisor import Rules
 from zmesh._runtime.share.zones import Zone, Zones
 from zmesh._system import mounts, seccomp
 from zmesh.exceptions import ConfigError, RuntimeEnvError
@@ -249,3 +250,11 @@ def test_a_hosts_editable_packages_and_the_directories_of_its_variables_are_its_
     zones = Zones(SHARE, [*SHARE.roots], [])
     found = [zones.find(f"/data/{name}/a")[0] for name in ("src/x", "models", "input")]
     assert found == [Zone.OWN, Zone.OWN, Zone.FENCED]
+
+
+def test_the_way_to_the_cache_may_lead_through_a_temporary_directory_of_the_user(tmp_path):
+    fence = LAPTOP._replace(tops={str(tmp_path): ["input"]}, temporary=[str(tmp_path.parent)])
+    rules = Rules(SHARE._replace(fence=fence), [], [f"{tmp_path}/cache"], "The limit", "", "")
+    rules.fence_files({str(tmp_path): (True, False)})
+    assert rules.check(str(tmp_path), seccomp.Use.EXAMINE) == ""
+    assert "is not shared" in rules.check(str(tmp_path), seccomp.Use.LIST)

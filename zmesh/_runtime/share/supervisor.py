@@ -91,11 +91,12 @@ class Rules:
         if zone is Zone.OWN and top:
             return ""
         entry = next((above for above in ancestors(path) if above in self._temporary), "")
+        is_on_the_way = path in self._on_the_way or (path == top and not entry)
+        if use in _PASSING and is_on_the_way and os.path.isdir(path):
+            return ""
         if entry:
             is_directory = self._temporary[entry]
-        elif zone is Zone.OWN or (
-            use in _PASSING and (path == top or path in self._on_the_way) and os.path.isdir(path)
-        ):
+        elif zone is Zone.OWN:
             return ""
         else:
             entry = next((above for above in ancestors(path) if os.path.dirname(above) == top), top)

@@ -80,6 +80,7 @@ class RunRecorder:
         trial_folder = get_context().get_trial_dir()
         if trial_folder is not None and config.storage_path is None:
             config = replace(config, storage_path=trial_folder)
+        config.check_storage()
         self.folder = config.folder(default_name)
         self.name = os.path.basename(self.folder)
         self._callbacks: list[Any] = list(config.callbacks)
