@@ -47,7 +47,8 @@ def run(request, cluster):
 
     def run(code):
         command = [sys.executable, "-c", PREAMBLE + SETUP + code]
-        options = {"env": variables, "cwd": cluster.hosts.home(0), "stdin": subprocess.DEVNULL}
+        unfenced = {"ZMESH_PER_HOST": "/"} if "write_there" in code else {}  # or the host's own files are hidden
+        options = {"env": variables | unfenced, "cwd": cluster.hosts.home(0), "stdin": subprocess.DEVNULL}
         done = cluster.hosts.run(0, command, timeout=200, **options)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout.splitlines()[-1]), done.stderr
@@ -229,7 +230,7 @@ call = zmesh.remote(lambda use, checkpoint: use(checkpoint))
 errors = [error_of(lambda: zmesh.get(call.remote(use, checkpoint))) for use in uses]
 print(json.dumps([errors, zmesh.get(call.remote(uses[0], checkpoint.shared()))]))
 """)
-    assert all("does not exist on the host host-1" in error and "checkpoint.shared()" in error for error in errors)
+    assert all("does not exist on the host host-1" in error and "checkpoint.shared()" in error for error in errors), errors
     assert value == {"x": 1}
 
 

@@ -22,7 +22,7 @@ from typing import Any
 
 from zmesh import stored
 from zmesh._api import functions as api
-from zmesh._api.internal import has_ray_semantics
+from zmesh._api.internal import has_ray_semantics, is_fenced
 from zmesh._base.files.local import files_below
 from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.urls import redact
@@ -308,7 +308,9 @@ class Checkpoint:
 
     def _check_host(self) -> None:
         """Raise FileNotFoundError if the checkpoint was sent here by path, and this host lacks that directory."""
-        if self._was_received and self._path is not None and not self._files and not os.path.isdir(self._path):
+        if not self._was_received or self._path is None or self._files:
+            return
+        if is_fenced(self._path) or not os.path.isdir(self._path):
             raise FileNotFoundError(
                 f"the checkpoint {self._path} does not exist on the host {socket.gethostname()}. To send its files to "
                 "other hosts, pass checkpoint.shared()"
