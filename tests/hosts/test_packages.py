@@ -59,9 +59,10 @@ for host in "1", "2", "1":
 
 def private(cluster, host, name):
     """Return a directory that only this host has, as the test sees it and as the host does."""
-    path = pathlib.Path(cluster.hosts.directory_of(host), "tmp", f"{name}-{host}")
+    there = f"/tmp/{name}-{host}" + "/site-packages" * (name == "site")
+    path = pathlib.Path(cluster.hosts.directory_of(host) + there)
     path.mkdir(parents=True, exist_ok=True)
-    return path, f"/tmp/{path.name}"
+    return path, there
 
 
 def write(root, files):

@@ -230,7 +230,9 @@ call = zmesh.remote(lambda use, checkpoint: use(checkpoint))
 errors = [error_of(lambda: zmesh.get(call.remote(use, checkpoint))) for use in uses]
 print(json.dumps([errors, zmesh.get(call.remote(uses[0], checkpoint.shared()))]))
 """)
-    assert all("does not exist on the host host-1" in error and "checkpoint.shared()" in error for error in errors), errors
+    assert all("does not exist on the host host-1" in error and "checkpoint.shared()" in error for error in errors), (
+        errors
+    )
     assert value == {"x": 1}
 
 

@@ -138,6 +138,15 @@ def test_imports_go_on_while_the_laptop_is_offline():
         assert process.returncode == 0
 
 
+def test_a_subprocess_imports_from_an_unshared_entry_of_the_python_path(lab):
+    program = """
+        import distant
+        assert on(1, subprocess.check_output, [sys.executable, "-c", "import distant; print(distant.X)"]) == b"1\\n"
+    """
+    lab.check(0, "mkdir -p lib; echo X = 1 >lib/distant.py")
+    lab.check(0, "PYTHONPATH=~/lib python main.py", lab.project(program))
+
+
 def test_an_unshared_working_directory_is_never_replaced_by_the_hosts(lab):
     program = """
         assert on(1, abs, -1) == 1

@@ -59,6 +59,7 @@ def test_without_namespaces_relative_paths_work():
         import zmesh.data
         assert zmesh.get(zmesh.remote(memo="memo")(lambda: 1).remote()) == 1
         assert zmesh.data.read_text("../data/in").map(dict).take_all() == [{"text": "x"}]
+        time.sleep(5)  # a host that is lost just after a write fails the program
         write("ready", ""), wait_for("go")
     """
     before = "echo X = 1 >helper.py; mkdir ../data; printf x >../data/in; ln -s ~/work/data/in link"

@@ -99,6 +99,8 @@ class ProgramFiles:
         self._context: dict[str, Any] = {}
         self._added: list[str] = []  # paths that were added to sys.path
         self._code: Code | None = None
+        self._own_python_path = os.environ.get("PYTHONPATH", "")
+        self._python_path = "", ""  # the driver's PYTHONPATH, and what has replaced it
         self.elsewhere = False  # whether the driver runs on another host or in another container
         # Whether `py_executable` started this worker. If so, the driver's installed packages stay off the import path.
         self.has_own_interpreter = False
@@ -162,6 +164,26 @@ class ProgramFiles:
                 (last if self.elsewhere and is_editable and not shared.contains(entry) else first).append(entry)
         self._added = [path for path in (*first, *last) if path not in sys.path]
         sys.path[:] = list(dict.fromkeys([*first, *sys.path, *last]))
+        if self.elsewhere and "PYTHONPATH" in os.environ:
+            self._set_python_path()
+
+    def _set_python_path(self) -> None:
+        """Give subprocesses this worker's stand-ins for the driver's entries. Searching those may fail the task."""
+        original, replaced = self._python_path
+        original = original if os.environ["PYTHONPATH"] == replaced else os.environ["PYTHONPATH"]
+        entries = [*map(self._python_path_entry, original.split(os.pathsep))]
+        if entries != original.split(os.pathsep):
+            own = filter(None, self._own_python_path.split(os.pathsep))
+            entries = [*dict.fromkeys([*entries, *(path for path in own if not shared.is_fenced(path))])]
+        os.environ["PYTHONPATH"] = replaced = os.pathsep.join(entry for entry in entries if entry is not None)
+        self._python_path = original, replaced
+
+    def _python_path_entry(self, entry: str) -> str | None:
+        if (path := os.path.normpath(entry)) not in self._context["sys_path"] or path in sys.path:
+            return entry
+        if shared.contains(here := shared.locate(path)):
+            return here
+        return (self._code and self._code.entry_for(path)) or (entry if self._may_use(path) else None)
 
     def _has_packages(self, path: str) -> bool:
         is_hidden = self.elsewhere and bool(shared.view.status_file) and shared.contains(path)
