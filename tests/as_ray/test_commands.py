@@ -355,8 +355,7 @@ def test_errors_name_their_cause(sh, script, code, message):
     assert message in sh(script, code)
 
 
-@pytest.mark.parametrize("submit", ["ray job submit", "zmesh run"])
-def test_a_job_shares_its_directory_with_its_tasks_and_detached_actors(sh, tmp_path, submit):
+def test_a_job_shares_its_directory_with_its_tasks_and_detached_actors(sh, tmp_path):
     for name in "app", "other":
         (tmp_path / name).mkdir()
         (tmp_path / name / "data").write_text(name)
@@ -384,9 +383,23 @@ assert ray.get(ray.get_actor("reader").read.remote()) == "new"
 ray.kill(ray.get_actor("reader"))
 """)
     (tmp_path / "app/write.sh").write_text('touch result; ln -s "$PWD" "$1/unused"')
-    submit += " --working-dir app --"
+    submit = "ray job submit --working-dir app --"
     sh(f"{HEAD}; {submit} python main.py {tmp_path}; {submit} sh write.sh {tmp_path}; python later.py")
     until(lambda: not (tmp_path / "used").exists())
+
+
+def test_a_detached_actor_of_a_job_sees_the_jobs_copy_and_not_the_original(sh, tmp_path):
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/data").write_text("original")
+    (tmp_path / "app/main.py").write_text("""
+import pathlib, ray
+pathlib.Path("data").write_text("new")
+read = lambda self=None: pathlib.Path("data").read_text()
+actor = ray.remote(type("Reader", (), {"read": read})).options(name="reader", lifetime="detached").remote()
+assert ray.get([ray.remote(read).remote(), actor.read.remote()]) == ["new", "new"]
+""")
+    sh(f"{HEAD}; zmesh run --working-dir app -- python main.py")
+    assert (tmp_path / "app/data").read_text() == "new"
 
 
 def test_states_and_errors_equal_the_terms_of_both_ray_and_zmesh(sh, tmp_path):

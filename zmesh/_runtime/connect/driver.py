@@ -109,7 +109,8 @@ class DriverSession(Session):
             },
             namespace=link.namespace,
             began=link.began,
-            remote_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
+            remote_workers=bool(relay or link.has_own_namespaces)
+            or not machine.is_loopback(record.get("host", "127.0.0.1")),
             log_to_driver=log_to_driver,
         )
         self.environments.share = link.share

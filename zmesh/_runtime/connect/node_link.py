@@ -61,6 +61,7 @@ class NodeLink:
                 from zmesh._system import mounts
 
                 config["share_locally"] = mounts.namespace_paths(os.getpid(), kinds)
+        self.has_own_namespaces = "share_locally" in config  # then even this host's detached actors lack its files
         if kind == "driver" and (record.get("relay") or not is_private):
             config |= state.shell_state(record["pid"])
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config)
