@@ -101,6 +101,8 @@ class Slot:
             with suppress(FileNotFoundError):  # the directory was deleted
                 os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
         self._signals: SimpleQueue[str] = SimpleQueue()
+        self._interrupting = threading.Lock()
+        self._finished: threading.Thread | None = None  # the last one that has run all its trials
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
         self._files: dict[str, Changes] = {}  # {ID of a trial: the files that the next reply carries}
@@ -203,7 +205,7 @@ class Slot:
                     deliver_at += HEARTBEAT_S  # trials in the driver's process share one session, so none may overlap
                     continue
                 self._interrupt_at = inf
-                interrupt(self._thread, TrialStopped)  # a trial that reports would have stopped itself
+                self._interrupt()  # a trial that reports would have stopped itself
                 continue
             if signal != REPORTED:
                 return signal
@@ -216,8 +218,13 @@ class Slot:
         if trial is not None and trial.is_waiting:
             trial.decisions.put(None)
         else:
-            interrupt(self._thread, TrialStopped)
+            self._interrupt()
         self._thread.join()
+
+    def _interrupt(self) -> None:
+        with self._interrupting:
+            if self._finished is not self._thread:  # else the error would be raised in the code of `threading`
+                interrupt(self._thread, TrialStopped)
 
     def _run_batch(self, trials: list[tuple[Any, ...]]) -> None:
         get_runtime_context().work_in_this_thread()
@@ -265,7 +272,9 @@ class Slot:
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, outcome))
                 self._collect_at = min(self._collect_at, time.monotonic() + HEARTBEAT_S)
-        with suppress(TrialStopped):  # or as this call returns
+        with suppress(TrialStopped), self._interrupting:  # or while this waits
+            self._finished = threading.current_thread()
+        with suppress(TrialStopped):
             self._signals.put(IDLE)
 
     def _collect_files(self, request: TrialRequest) -> bool:
