@@ -19,6 +19,7 @@ class Use(enum.Enum):
     """What a system call does with a path."""
 
     EXAMINE = enum.auto()
+    RESOLVE = enum.auto()  # examines it without following a link, as `realpath` does
     READ = enum.auto()
     ENTER = enum.auto()  # opens a directory, perhaps to list it
     LIST = enum.auto()
@@ -35,6 +36,7 @@ class _Call(NamedTuple):
     empty_flags: int | None = None  # the argument with AT_EMPTY_PATH, if the C library implements `fstat` with this
 
 
+_AT_SYMLINK_NOFOLLOW = 0x100
 _PLAIN, _AT = ((None, 0),), ((0, 1),)
 _CALLS = {
     "open": _Call(2, None, 1, _PLAIN),
@@ -42,7 +44,7 @@ _CALLS = {
     "openat2": _Call(437, 437, None, _AT),
     "getdents64": _Call(217, 61, Use.LIST, ((0, None),)),
     "stat": _Call(4, None, Use.EXAMINE, _PLAIN),
-    "lstat": _Call(6, None, Use.EXAMINE, _PLAIN),
+    "lstat": _Call(6, None, Use.RESOLVE, _PLAIN),
     "newfstatat": _Call(262, 79, Use.EXAMINE, _AT, 3),
     "statx": _Call(332, 291, Use.EXAMINE, _AT, 2),
     "access": _Call(21, None, Use.EXAMINE, _PLAIN),
@@ -194,6 +196,8 @@ class Listener:
         if not isinstance(use, Use):
             flags = arguments[use] if use else struct.unpack("=Q", self._read(thread, arguments[2], 8))[0]
             use = _use_of(flags)
+        elif call.empty_flags is not None and arguments[call.empty_flags] & _AT_SYMLINK_NOFOLLOW:
+            use = Use.RESOLVE
         for directory, argument in call.paths:
             if not (path := "." if argument is None else self._read_path(thread, arguments[argument])):
                 continue

@@ -48,6 +48,9 @@ def test_right_programs_meet_no_error(site):
     program = """
         import tempfile
         def work():
+            import inspect, traceback, warnings
+            with warnings.catch_warnings(record=True):
+                warnings.warn("x"), traceback.format_stack(), inspect.stack(), inspect.getsourcefile(read)
             import matplotlib.pyplot, sklearn.linear_model
             sklearn.linear_model.LinearRegression().fit([[0], [1]], [0, 1])
             matplotlib.pyplot.plot([1]), matplotlib.pyplot.savefig("/tmp/plot.png")

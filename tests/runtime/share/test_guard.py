@@ -1,6 +1,7 @@
 """The guard of hosts with limits, in a worker of this machine, and the decisions of the fence."""
 
 import errno
+import linecache
 import os
 import signal
 import sqlite3
@@ -15,7 +16,7 @@ import pytest
 
 import zmesh
 from tests.until import until
-from zmesh._runtime.share import settings, temporary_files, worker
+from zmesh._runtime.share import fence, settings, temporary_files, worker
 from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import ExplainedError
@@ -96,6 +97,16 @@ def test_so_does_a_look_at_the_programs_paths_in_another_thread(guarded, path, e
         guarded(look)
 
 
+def test_only_the_programs_own_source_may_be_looked_for(guarded):
+    def look(name):
+        linecache.cache["/Users/me/work/p/helper.py"] = 0, None, [], ""
+        return os.path.exists(os.path.realpath(f"/Users/me/work/p/{name}.py"))
+
+    assert guarded(lambda: look("helper")) is False
+    with pytest.raises(PermissionError, match=r"local_settings\.py cannot be reached"):
+        guarded(lambda: look("local_settings"))
+
+
 @pytest.mark.parametrize("target", ["/data/x", "../" * 20 + "data/x"])
 def test_so_does_a_link_to_them(guarded, tmp_path_factory, target):
     link = tmp_path_factory.mktemp("links") / "link"
@@ -109,7 +120,7 @@ def test_right_uses_pass_and_are_reported(guarded):
         with pytest.raises(OSError, match="Read-only"):
             os.mkdir("__pycache__")
         rows = sqlite3.connect("db").execute("select * from t").fetchall()
-        probes = [os.path.exists(path) for path in ("absent", "/Users/me/nltk_data", "/Users/me/work/p/main.py")]
+        probes = [os.path.exists(path) for path in ("absent", "/Users/me/nltk_data")]
         with worker.shared.unguarded():
             Path("new").touch(), os.remove("new")
         text = subprocess.check_output(["cat", "in"])
@@ -121,7 +132,7 @@ def test_right_uses_pass_and_are_reported(guarded):
         )
 
     *values, used = guarded(work)
-    assert values == [[], [False] * 3, b"text"]
+    assert values == [[], [False] * 2, b"text"]
     assert (used["in"], used["absent"], "new" in used) == (True, False, False)
 
 
@@ -173,6 +184,7 @@ def test_without_a_guard_only_a_program_without_a_fence_runs():
         ("/Users/me/work/slides/2/a", False, "/Users/me/work"),
         ("/Users/me/new", True, "/Users/me/new"),
         ("/Users/me/in.csv", False, ""),
+        ("/Users/me/Library/Caches/tool/models/a", False, "/Users/me/Library/Caches/tool"),
         ("/Users/me", True, ""),
         ("/Users/you/data/a", False, "/Users/you/data"),
         ("/Volumes/disk/a/b", False, "/Volumes/disk"),
@@ -258,3 +270,28 @@ def test_the_way_to_the_cache_may_lead_through_a_temporary_directory_of_the_user
     rules.fence_files({str(tmp_path): (True, False)})
     assert rules.check(str(tmp_path), seccomp.Use.EXAMINE) == ""
     assert "is not shared" in rules.check(str(tmp_path), seccomp.Use.LIST)
+
+
+def test_an_old_temporary_file_is_new_once_it_has_been_rewritten(tmp_path, monkeypatch):
+    monkeypatch.setattr(temporary_files, "RECHECK_S", 0)
+    (file := tmp_path / "input").touch()
+    watcher = temporary_files.Watcher(LAPTOP._replace(temporary=[str(tmp_path)]))
+    watcher._began_ns = file.stat().st_ctime_ns + 1
+    assert watcher.current().files == {str(file): [False, False]}
+    until(lambda: file.write_text("x") and file.stat().st_ctime_ns >= watcher._began_ns)
+    assert watcher.current().files == {str(file): [False, True]}
+
+
+def test_the_neighbours_of_a_project_in_a_system_directory_are_fenced(monkeypatch):
+    monkeypatch.setattr(settings, "is_project", lambda path: path.startswith("/usr/"))
+    assert settings._around(["/usr/lib/lab/code", "/opt/app"]) == ["/usr/lib"]
+    tops = fence.describe(["/usr/lib/lab/code"], ["/usr/lib", os.path.expanduser("~/work")], [], "share").tops
+    assert ("/usr/lib" in tops, os.path.expanduser("~/work") in tops) == (True, False)
+
+
+def test_the_commands_on_a_hosts_path_keep_their_libraries(tmp_path, monkeypatch):
+    (tmp_path / "conda/lib").mkdir(parents=True)
+    monkeypatch.setenv("PATH", f"{tmp_path}/conda/bin")
+    zones = Zones(SHARE._replace(fence=LAPTOP._replace(tops={str(tmp_path): ["conda"]})), [*SHARE.roots], [])
+    found = [zones.find(f"{tmp_path}/conda/{name}/a")[0] for name in ("bin", "lib", "data")]
+    assert found == [Zone.OWN, Zone.OWN, Zone.FENCED]

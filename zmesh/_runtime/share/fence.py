@@ -53,7 +53,8 @@ class Fence(NamedTuple):
         candidates = [above for above in ancestors(directory) if len(above) >= len(top)]
         for candidate in reversed(candidates):
             holds_home = candidate in ancestors(self.home) or candidate in HOMES or self._is_home(candidate)
-            if not holds_home and (candidate not in _DISKS or candidate == directory):
+            holds_secrets = f"{self.home}/Library" in (candidate, os.path.dirname(candidate))  # those of macOS's apps
+            if not holds_home and (candidate == directory or not (candidate in _DISKS or holds_secrets)):
                 return candidate
         return ""
 
@@ -85,11 +86,12 @@ class Fence(NamedTuple):
         )
 
 
-def describe(shared: Sequence[str], named: Sequence[str], setting: str) -> Fence | tuple[()]:
+def describe(shared: Sequence[str], around: Sequence[str], named: Sequence[str], setting: str) -> Fence | tuple[()]:
     """Return the fence of this program, or () if the user has switched it off.
 
     Args:
         shared: All paths that the program shares.
+        around: The directories above those that are no system directories.
         named, setting: See `Fence`.
 
     Raises:
@@ -105,6 +107,8 @@ def describe(shared: Sequence[str], named: Sequence[str], setting: str) -> Fence
     directories = [home, os.path.realpath(home), *_data_directories(), *private]
     for path in shared:  # its neighbours in a temporary directory
         directories += [above for above in ancestors(path) if os.path.dirname(above) in temporary and above != path]
+    taken = [*directories, *temporary]
+    directories += [path for path in around if not any(above in taken for above in ancestors(path))]
     directories = [path for path in directories if path != os.sep and is_text(path)]
     network = {
         point: source

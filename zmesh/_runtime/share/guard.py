@@ -2,14 +2,17 @@
 
 import contextlib
 import errno
+import linecache
 import os
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
 
 import msgpack
 
+from zmesh._runtime.share.settings import is_below
 from zmesh._system import seccomp
 
 _ENDED = errno.EIO, "The process that checks the files of this worker has ended; see the node's log"
@@ -76,12 +79,13 @@ class Guard:
         try:
             self._link.recv(1, socket.MSG_DONTWAIT)
             self._link.sendall(msgpack.packb(["report"]))
-            errors, used = self._reply()
+            errors, used, sources = self._reply()
         except BlockingIOError:
             return
         except OSError:
-            errors, used = [_ENDED], {}
+            errors, used, sources = [_ENDED], {}, {}
         self._errors += errors
+        self._errors += [(errno.EACCES, note) for path, note in sources.items() if not _leads_to_source(path)]
         self._used |= {path: was_opened or self._used.get(path, False) for path, was_opened in used.items()}
 
     def _reply(self) -> Any:
@@ -90,3 +94,9 @@ class Guard:
                 raise ConnectionResetError
             self._replies.feed(data)
         return reply
+
+
+def _leads_to_source(path: str) -> bool:
+    """Return whether a path is or holds a file of the program's code, which tracebacks and `inspect` look for."""
+    sources = [*linecache.cache, getattr(sys.modules["__main__"], "__file__", "")]
+    return any(is_below(str(source), path) for source in sources)

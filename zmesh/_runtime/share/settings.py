@@ -153,8 +153,13 @@ def describe(given: object, directories: Sequence[str] = (), *, is_fenced: bool 
         [*filter(is_text, os.environ.get("LD_LIBRARY_PATH", "").split(os.pathsep))],
         outermost([*named.values()]),
         sys.executable if is_text(sys.executable) else "",
-        fence.describe([*tops, *aliases], [*named], setting) if is_fenced else (),
+        fence.describe([*tops, *aliases], _around(tops), [*named], setting) if is_fenced else (),
     )
+
+
+def _around(tops: Sequence[str]) -> list[str]:
+    """Return the highest directories of the user's that hold these, such as /opt/lab for /opt/lab/code."""
+    return outermost([above for top in tops for above in fence.ancestors(os.path.dirname(top)) if is_project(above)])
 
 
 def _named(given: object) -> tuple[str, list[str]]:

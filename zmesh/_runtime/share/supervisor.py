@@ -17,7 +17,7 @@ from zmesh._runtime.share.zones import Zone, Zones
 from zmesh._system import seccomp
 from zmesh._system.seccomp import Use
 
-NOTES_MAX = 3
+NOTES_MAX, SOURCES_MAX = 3, 1000
 _SQLITE = b"SQLite format 3\0"
 _PASSING = (Use.EXAMINE, Use.READ, Use.ENTER, Use.ENSURE)  # what `realpath` and `mkdir -p` do to the directories above
 _WRITES = (Use.UPDATE, Use.ENSURE, Use.CHANGE)
@@ -132,6 +132,7 @@ class Supervisor:
         self._exempt: Counter[int] = Counter()
         self._errors: list[tuple[int, str]] = []
         self._used: dict[str, bool] = {}
+        self._sources: dict[str, str] = {}  # {a refused path that may lead to the program's source: the note}
         self._has_signalled = False
 
     def serve(self) -> None:
@@ -176,8 +177,8 @@ class Supervisor:
             elif name == "exempt":
                 self._exempt[arguments[0]] += arguments[1]
             elif name == "report":
-                self._send(msgpack.packb([self._errors, self._used], unicode_errors="surrogateescape"))
-                self._errors, self._used, self._has_signalled = [], {}, False
+                self._send(msgpack.packb([self._errors, self._used, self._sources], unicode_errors="surrogateescape"))
+                self._errors, self._used, self._sources, self._has_signalled = [], {}, {}, False
         return bool(data)
 
     def _send(self, data: bytes) -> None:
@@ -188,6 +189,8 @@ class Supervisor:
         rules = self._rules
         if rules is None or self._exempt.get(thread):
             return 0
+        may_find_source = use is Use.RESOLVE or (use is Use.EXAMINE and path.endswith(".py"))
+        use = Use.EXAMINE if use is Use.RESOLVE else use
         if copy := rules.in_snapshot(path, follows=use in _WRITES):
             number, note = rules.check_snapshot(copy, use)
             if not number:
@@ -195,11 +198,12 @@ class Supervisor:
         else:
             note = rules.check(path, use)
             number = errno.EACCES if note else 0
-            if note and use is Use.EXAMINE and path.endswith(".py") and seccomp.is_thread_of(thread, self._worker):
-                number, note = errno.ENOENT, ""  # a warning or traceback looks for the source of a function
+            has_room = len(self._sources) < SOURCES_MAX
+            if note and may_find_source and has_room and seccomp.is_thread_of(thread, self._worker):
+                self._sources[path], note = note, ""  # it may be `inspect`, so the worker decides
         if note and len(self._errors) < NOTES_MAX:
             self._errors.append((number, os.fsencode(note).decode(errors="backslashreplace")))
-        if (self._errors or self._used) and not self._has_signalled:
+        if (self._errors or self._used or self._sources) and not self._has_signalled:
             self._has_signalled = True
             self._send(b".")
         return number

@@ -22,6 +22,7 @@ from zmesh._wire.messages import TemporaryFiles
 FILES_MAX = 100  # the newest are fenced
 PEERS_MAX = 10_000
 SCAN_SHARE, SCAN_CREDIT_S = 0.05, 0.25  # of the time may go into listing directories, and so much at once
+RECHECK_S = 0.02  # how often the entries that are older than the program are examined for a change
 _TICK_NS = 20_000_000  # within which a further change may leave a directory's times as they are
 _CACHES = r"\.|zmesh-\d+$|pymp-|(torchinductor|hsperfdata)_"  # what tools keep for themselves
 
@@ -38,12 +39,12 @@ class Watcher:
         self._began_ns = time.time_ns() - int(1e9 * (time.monotonic() - _system.started_at(os.getpid()))) - _TICK_NS
         self._listed_ns: dict[str, int] = {}  # the time of each directory when it was listed
         self._entries: dict[str, dict[tuple[str, int], os.stat_result]] = {}  # of each directory, by (path, inode)
-        self._spent_until_s = 0.0
+        self._spent_until_s = self._recheck_s = 0.0
         self._message = TemporaryFiles(0, {})
 
     def current(self) -> TemporaryFiles:
         """Return the files. The message is the same object for as long as they are the same."""
-        if sum(map(self._list_if_changed, self._ignored)):
+        if sum(map(self._list_if_changed, self._ignored)) + self._recheck_old():
             found = [
                 (status.st_ctime_ns, path, stat.S_ISDIR(status.st_mode))
                 for entries in self._entries.values()
@@ -55,6 +56,19 @@ class Watcher:
             if files != self._message.files:
                 self._message = TemporaryFiles(max(time.time_ns(), self._message.version + 1), files)
         return self._message
+
+    def _recheck_old(self) -> bool:
+        """Return whether an announced entry has had its first change. Rewriting a file leaves its directory alone."""
+        if (now := time.monotonic()) < self._recheck_s:
+            return False
+        self._recheck_s, has_changed = now + RECHECK_S, False
+        for path in [path for path, (_, is_new) in self._message.files.items() if not is_new]:
+            with contextlib.suppress(OSError):  # it has gone, which the listing shows
+                if (status := os.stat(path)).st_ctime_ns >= self._began_ns:
+                    entries = self._entries[os.path.dirname(path)]
+                    entries |= {key: status for key in entries if key[0] == path}
+                    has_changed = True
+        return has_changed
 
     def _list_if_changed(self, directory: str) -> bool:
         try:

@@ -356,7 +356,7 @@ class Shared:
             elif error.errno == errno.ENODEV:
                 notes.append("Before Linux 6.6, a shared file that is open for appending cannot be mapped: use 'r+b'")
             elif error.errno == errno.EXDEV:
-                notes.append(f"Each directory of {SHARE_VARIABLE} is a mount: use shutil.move, or share their parent")
+                notes.append("Each shared directory is a mount, and so is each hidden one in the home: use shutil.move")
         with contextlib.suppress(AttributeError):  # its attributes are frozen
             if self._failure is not earlier:
                 as_refusal(error)

@@ -10,6 +10,8 @@ from zmesh._options import variables
 from zmesh._runtime.share.fence import Fence, ancestors
 from zmesh._runtime.share.settings import Share, environment_paths, is_below, is_placeholder
 
+_BESIDE_COMMANDS = ("lib", "lib64", "libexec", "share")  # what the commands in a `bin` need
+
 
 class Zone(enum.IntEnum):
     """Whose files are meant by a path."""
@@ -121,6 +123,8 @@ def _environment(home: str) -> Iterator[str]:
     values = [value for name, value in os.environ.items() if name not in portable and not name.startswith("ZMESH_")]
     finders = [module for name, module in sys.modules.copy().items() if name.startswith("__editable__")]
     values += [path for module in finders for path in getattr(module, "MAPPING", {}).values()]  # of setuptools
+    prefixes = [os.path.dirname(path) for path in os.get_exec_path() if path.endswith("/bin")]
+    values += filter(os.path.isdir, (f"{prefix}/{name}" for prefix in prefixes for name in _BESIDE_COMMANDS))
     holding_home = {*ancestors(home), *ancestors(os.path.realpath(home))}
     for path in {*sys.path, *os.pathsep.join(values).split(os.pathsep)}:
         if path.startswith("/") and not path.startswith("//"):
