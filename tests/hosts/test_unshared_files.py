@@ -84,7 +84,7 @@ print(json.dumps(list(found.values())))
 
 
 def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
-    found, errors = run("""
+    found, _ = run("""
 from zmesh.data._engine.formats import sent_files
 
 def read(name):
@@ -97,17 +97,16 @@ for name, there in {"same-size": "old", "other-size": "older", "copied": "new", 
 small = [read(name) for name in ("same-size", "other-size", "copied", "missing")]
 sent_files.SENT_BYTES_MAX = 2
 large = [read("copied"), error_of(lambda: read("other-size")), error_of(lambda: read("missing"))]
-print("regenerated", file=sys.stderr, flush=True)
 os.utime(own / "same-size", (time.time() + 60,) * 2)
-read("same-size")
+large.append(error_of(lambda: read("same-size")))
 zmesh.data.range(1).write_parquet(own)
 assert len([*own.glob("*.parquet")]) == 1
 print(json.dumps([small, large]))
 """)
-    small, (copied, other_size, missing) = found
+    small, (copied, other_size, missing, older) = found
     assert small == [["new"]] * 4
     assert copied == ["new"]
-    assert ["older than the program's" in part for part in errors.split("regenerated")] == [False, True]
+    assert "is older on the host host-1" in older
     assert "has another size on the host host-1" in other_size
     assert "is missing on the host host-1" in missing
 
