@@ -198,7 +198,7 @@ class Checkpoint:
             yield from _group_into_pieces(((name, 0), content) for name, content in self._values.items())
         elif self._files and (self._path is None or not os.path.isdir(self._path)):
             yield from map(api.get, self._files)
-        else:
+        elif self._path is not None or self._storage is not None:  # otherwise it has no files
             yield from _group_into_pieces(_read_chunks(Path(self.path), files_below(self.path, follow_links=True)))
 
     def shared(self, replicas: int = 1) -> "Checkpoint":
