@@ -25,7 +25,6 @@ from cli.map.halt import HaltPolicy
 from cli.map.jobs.inherited import InheritedState
 from cli.map.jobs.process import Process
 from cli.map.jobs.task import PART_BYTES, TIMED_OUT, BatchJournal, JobEnvironment, Outcome, Task
-from cli.map.python import _local_modules
 from cli.map.reporting.progress import describe
 from cli.map.runner import HELD_BYTES, Job, Runner, RunOptions
 from tests.until import until
@@ -571,13 +570,12 @@ def test_transfer_return_cleanup_flag_handles_the_files_of_every_job_argument(tm
 
 
 @pytest.mark.usefixtures("other")
-def test_jobs_with_inherited_descriptors_run_locally_and_local_modules_are_uploaded(tmp_path: Path) -> None:
+def test_jobs_with_inherited_descriptors_run_locally_and_local_modules_have_their_paths(tmp_path: Path) -> None:
     line = f"{ZMESH} map -k -j4 cat ::: <(echo a) <(echo b) <(echo c) <(echo d)"
     assert subprocess.check_output(["bash", "-c", line], timeout=60).split() == [b"a", b"b", b"c", b"d"]
     (tmp_path / "mine.py").write_text("def where(x): return __file__")
     module_path = zmesh("map", "--call", "mine:where", text="a\n", cwd=tmp_path).stdout
-    assert module_path.endswith("/mine.py\n")
-    assert not module_path.startswith(str(tmp_path))
+    assert module_path == f"{tmp_path}/mine.py\n"
 
 
 @pytest.mark.expects_warnings("map.rerun")
@@ -1000,9 +998,3 @@ def test_results_directory_keeps_the_output_of_every_pipe_job(tmp_path):
     zmesh("map", "-k", "--pipe", "-N1", "--results", "out", "cat", text="a\nb\n", cwd=tmp_path)
     saved = [(tmp_path / "out" / name).read_text() for name in ("1/stdout", "2/stdout", "stdout")]
     assert saved == ["a\n", "b\n", "b\n"]
-
-
-def test_zmesh_itself_is_not_sent_with_the_local_modules(monkeypatch: pytest.MonkeyPatch) -> None:
-    package = Path(sys.modules["zmesh"].__path__[0])
-    monkeypatch.chdir(package.parent)
-    assert str(package) not in _local_modules()
