@@ -129,17 +129,22 @@ def submit(name: str, **options: Any) -> None:
 @JSON
 def list_command(name: str, as_json: bool) -> None:
     """List jobs, oldest first."""
+    from zmesh._jobs import hosts
     from zmesh._jobs import record as job_record
 
     rows = [job_record.row(record) for record in _jobs(name).all()]
     if as_json:
         click.echo(json.dumps(rows, indent=2))
         return
+    names = {node: member["host"] for node, member in hosts.live_members().items()}
     cells = [
-        (row["id"], row["state"], ago(row["submitted_s"]), row["name"] or row["command"], _why_column(row))
+        (
+            *(row["id"], row["state"], names.get(row["node"], "-"), ago(row["submitted_s"])),
+            *(row["name"] or row["command"], _why_column(row)),
+        )
         for row in rows
     ]
-    click.echo(table(("ID", "STATE", "SUBMITTED", "COMMAND", "WHY"), cells))
+    click.echo(table(("ID", "STATE", "HOST", "SUBMITTED", "COMMAND", "WHY"), cells))
 
 
 def _why_column(row: dict[str, Any]) -> str:
@@ -203,7 +208,7 @@ def fetch(job_id: str, name: str) -> None:
     else:
         if not record.is_finished:
             raise ConfigError(f"job {job_id} has not finished: wait for it with `zmesh job wait {job_id}`")
-        if (is_complete := _fetch(job_id, record.attempt)) is None:
+        if (is_complete := _fetch(job_id, record)) is None:
             raise MeshError(
                 f"no running host has files of job {job_id}: they were fetched already, its host is down, or that host "
                 "has your very directories"
@@ -213,12 +218,13 @@ def fetch(job_id: str, name: str) -> None:
     sys.exit(not is_complete)
 
 
-def _fetch(job_id: str, last_attempt: int | None = None, node: str = "") -> bool | None:
+def _fetch(job_id: str, record: "Record | None" = None, node: str = "") -> bool | None:
     """Fetch a job's files. Return whether those of its last attempt are in place, or None if no host has a copy."""
     from zmesh._base.plural import plural, some
     from zmesh._jobs import downloads
 
-    fetched = downloads.fetch(job_id, _progress, node, last_attempt if node else None)
+    upload, last_attempt = (None, None) if record is None else (record.order.upload, record.attempt)
+    fetched = downloads.fetch(job_id, upload, _progress, node, last_attempt if node else None)
     if fetched is None:
         return None
     if fetched.obstacles:
@@ -231,13 +237,6 @@ def _fetch(job_id: str, last_attempt: int | None = None, node: str = "") -> bool
     if not (is_last := last_attempt in (None, fetched.attempt)):
         _note(f"these are the files of attempt {fetched.attempt + 1}, which was interrupted")
     return is_last and not fetched.obstacles
-
-
-def _may_have_files(record: "Record") -> bool:
-    from zmesh._jobs.record import IN_PLACE
-
-    directories = record.order.upload.directories if record.order.upload else ()
-    return any(one.state != IN_PLACE for one in directories) and bool(record.started_s or record.earlier)
 
 
 def _exit_code(record: "Record") -> int:
@@ -270,7 +269,7 @@ def delete(job_id: str, name: str) -> None:
 
     if not (record := _jobs(name).find(job_id, delete=True)).is_finished:
         raise ConfigError(f"job {job_id} has not finished: stop it first with `zmesh job stop {job_id}`")
-    if _may_have_files(record) and (hosts := downloads.remove(job_id)):
+    if downloads.may_have_files(record) and (hosts := downloads.remove(job_id)):
         click.echo(f"zmesh: files of the job may stay on {', '.join(hosts)}; see `zmesh leftovers`", err=True)
 
 
@@ -287,6 +286,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     zmesh run --num-cpus 4 --restarts 3 -- python train.py
     """
     from zmesh._api import internal
+    from zmesh._jobs import downloads
     from zmesh._jobs.client import JobNotFoundError, new_id
 
     jobs = _jobs(name)
@@ -320,7 +320,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     except (SystemExit, BrokenPipeError) as error:
         with contextlib.suppress(JobNotFoundError):
             jobs.find(job_id, stop=True)
-            if _may_have_files(jobs.wait(job_id, 15.0)):
+            if downloads.may_have_files(jobs.wait(job_id, 15.0)):
                 with contextlib.suppress(OSError):  # the terminal or the reader may be gone
                     os.write(2, f"zmesh: the job has ended; {advice}\n".encode())
         if isinstance(error, SystemExit):
@@ -336,20 +336,23 @@ def run(name: str, detach: bool, **options: Any) -> None:
 
 def _finish(job_id: str, record: "Record", advice: str) -> int:
     """Fetch the files of a job that has ended, and return the exit code of `run`."""
+    from zmesh._jobs import downloads
     from zmesh._jobs.record import EMPTY
 
     exit_code = _exit_code(record)
-    if not (_may_have_files(record) and record.started_s and record.order.upload):
+    if not (downloads.may_have_files(record) and record.started_s and record.order.upload):
         return exit_code
     try:
-        is_complete = _fetch(job_id, record.attempt, record.node)
+        is_complete = _fetch(job_id, record, record.node)
     except NodeDiedError:
         raise
     except MeshError as error:
         _note(f"{error}; {advice}")
         return exit_code or 1
     if exit_code and is_complete and any(one.state == EMPTY for one in record.order.upload.directories):
-        _note(f"the job had no files of {record.order.upload.root}, which is never shared: use a subdirectory")
+        _note(
+            f"the job had no files of {record.order.upload.root}, which is not shared: use a subdirectory, or --share"
+        )
     return exit_code or int(is_complete is False)
 
 

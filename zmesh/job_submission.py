@@ -12,6 +12,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_repr
+from zmesh._jobs import downloads
 from zmesh._jobs.client import POLL_INTERVAL_S, Jobs, check_id, check_variables
 from zmesh._jobs.record import Record
 from zmesh._options import environments
@@ -232,13 +233,15 @@ class JobSubmissionClient:
         return not self._jobs.find(job_id, stop=True).is_finished
 
     def delete_job(self, job_id: str) -> bool:
-        """Delete a finished job and its output. Returns True.
+        """Delete a finished job, its output and its unfetched files. Returns True.
 
         Raises:
             RuntimeError: The job has not finished.
         """
-        if not self._jobs.find(job_id, delete=True).is_finished:
+        if not (record := self._jobs.find(job_id, delete=True)).is_finished:
             raise RuntimeError(f"job {job_id} has not finished; call stop_job() first")
+        if downloads.may_have_files(record):
+            downloads.remove(job_id)
         return True
 
     def get_version(self) -> str:

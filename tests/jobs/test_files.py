@@ -1,6 +1,7 @@
 """A job's files on their way to a copy and back, without a mesh."""
 
 import contextlib
+import fcntl
 import os
 import random
 import shutil
@@ -20,7 +21,7 @@ from zmesh._runtime.files.jobs import chunks, copies, manifest, selection
 from zmesh._runtime.files.jobs.placing import Download
 from zmesh._runtime.share import settings
 from zmesh._runtime.share.export.tree import Tree
-from zmesh.exceptions import ConfigError
+from zmesh.exceptions import ConfigError, MeshError
 
 SEEDS = int(os.environ.get("ZMESH_SEEDS", "40"))
 
@@ -291,3 +292,60 @@ def test_a_job_is_not_placed_on_a_host_without_room_for_its_files():
     table.merge([Record(Order("job", "", "true", upload=Upload("/project", [], [], unfit=["a"])))])
     table.step({"a": member}, [], 0.0)
     assert (table.records["job"].node, "with room for its files" in table.records["job"].why) == ("", True)
+
+
+def test_a_job_never_starts_in_the_copy_of_an_earlier_one_with_its_id(project, monkeypatch):
+    monkeypatch.setattr(copies.Cache, "get", in_another_process(copies.Cache.get))
+    for text in "old", "new":
+        (project / "script").write_text(text)
+        copy = send(project)
+        assert (copy / "script").read_text() == text
+    (copy / "result").write_text("unfetched")
+    with pytest.raises(MeshError, match="earlier job with this ID"):
+        send(project)
+
+
+def in_another_process(get):
+    def get_and_release(cache, name, build):
+        path = get(cache, name, build)
+        os.close(cache._used.pop(name))
+        return path
+
+    return get_and_release
+
+
+def test_submodules_are_protected_but_may_refresh_their_index(project):
+    for name in ".git/index", ".git/modules/x/index", "vendor/.git/config":
+        (project / name).parent.mkdir(parents=True, exist_ok=True), (project / name).write_text("mine")
+    copy = send(project)
+    (copy / ".git/index").write_text("refreshed"), (copy / ".git/modules/x/index").write_text("refreshed")
+    assert fetch(project) == ([], None)
+    (copy / "vendor/.git/config").write_text("changed")
+    assert "vendor/.git/config is in .git" in fetch(project)[0]
+
+
+def test_a_download_changes_only_what_the_job_was_given(project, monkeypatch):
+    upload = Upload(str(project), [], [Directory(str(project), SENT)])
+    assert downloads._trusted([str(project), "/home"], upload) == {str(project): False}
+    assert downloads._trusted([str(project), "/home", "/etc"], None) == {str(project): False}
+    copy = send(project)
+    (copy / ".profile").write_text("run")
+    monkeypatch.setenv("HOME", str(project))
+    assert fetch(project)[0] == [".profile is hidden in your home directory"]
+
+
+def test_downloads_into_one_directory_take_turns(project):
+    send(project)
+    with contextlib.ExitStack() as cleanup, Download(copies.find("job"), str(project), cleanup).alone():
+        cleanup.callback(os.close, fd := os.open(project, os.O_RDONLY))
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@pytest.mark.parametrize("target", ["home/.aws/credentials", ".env"])
+def test_a_job_takes_no_secret_through_a_link(project, monkeypatch, target):
+    monkeypatch.setenv("HOME", str(project.parent / "home"))
+    (project.parent / "home/.aws").mkdir(parents=True), (project.parent / target).touch()
+    (project / "config").symlink_to(f"../{target}")
+    with pytest.raises(ConfigError, match="config leaves the shared directories"):
+        select(project)

@@ -24,6 +24,7 @@ from zmesh._runtime.share import settings
 from zmesh._runtime.share.export.tree import Tree
 from zmesh._runtime.share.settings import Share as Share
 from zmesh._runtime.share.settings import is_below as is_below
+from zmesh._runtime.share.settings import is_project as is_project
 from zmesh._runtime.share.worker import shared
 from zmesh._system.mounts import is_on_network as is_on_network
 from zmesh._wire.messages import JobFiles

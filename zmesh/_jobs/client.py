@@ -100,6 +100,8 @@ class Jobs:
         check_variables(environment)
         # In Ray's API, a job has only the files of its runtime environment.
         takes_directories = runtime_env is None or not (working_dir or internal.has_ray_semantics())
+        if takes_directories and excludes:
+            raise ConfigError("excludes needs a working_dir. List what this job must not take in .zmeshignore")
         packed_dir = None if takes_directories else working_dir
         package = _pack(packed_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
         job_id = check_id(job_id) if job_id else new_id()

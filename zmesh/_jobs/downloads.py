@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -12,6 +12,7 @@ from zmesh._api.job_files import Change, Kind
 from zmesh._base.plural import plural, some
 from zmesh._jobs import hosts
 from zmesh._jobs.manager import ensure_manager
+from zmesh._jobs.record import IN_PLACE, Record, Upload
 from zmesh._replication.peers import START_TIMEOUT_S
 from zmesh.exceptions import MeshError
 
@@ -38,13 +39,16 @@ def all_managers(node: str = "") -> tuple[dict[str, Any], dict[str, str]]:
     return hosts.connect(names, functools.partial(ensure_manager, timeout_s=START_TIMEOUT_S)), names
 
 
-def fetch(job_id: str, progress: hosts.Progress, node: str = "", attempt: int | None = None) -> Fetched | None:
+def fetch(
+    job_id: str, upload: Upload | None, progress: hosts.Progress, node: str = "", attempt: int | None = None
+) -> Fetched | None:
     """Download the changes of a job's newest attempt that is left, and remove its copy.
 
     They go into the directories that were sent. If this machine lacks the job's own, they go into the current one, and
     the copy stays for its owner. If any would replace something that the job has not seen, all go into a new folder.
 
     Args:
+        upload: That of the job's order, if that still exists.
         node, attempt: Where and which attempt has just ended, if only that is wanted.
 
     Returns:
@@ -61,6 +65,7 @@ def fetch(job_id: str, progress: hosts.Progress, node: str = "", attempt: int | 
     if not found:
         return None
     source, outcome = max(found, key=lambda pair: pair[1].attempt)
+    outcome = outcome._replace(tops=_trusted(outcome.tops, upload))
     location = f"the job's files stay in {names[source]}:{outcome.copy}"
     if unreadable := [change.name for change in outcome.changes if change.kind is Kind.UNREADABLE]:
         raise MeshError(f"{location}, because {some(unreadable)} cannot be read")
@@ -79,11 +84,12 @@ def fetch(job_id: str, progress: hosts.Progress, node: str = "", attempt: int | 
                     for (change, _, length), data in zip(batch, contents, strict=True):
                         download.append(change, data)
                         step(length)
-            if obstacles := list(download.obstacles()):
-                directory = download.set_aside(quote(job_id, safe=""))
-            else:
-                download.apply()
-                directory = root
+            with download.alone():
+                if obstacles := list(download.obstacles()):
+                    directory = download.set_aside(quote(job_id, safe=""))
+                else:
+                    download.apply()
+                    directory = root
     except OSError as error:
         raise MeshError(f"{location}: {getattr(error, 'cause', None) or error}") from None
     if root == outcome.root:
@@ -91,6 +97,12 @@ def fetch(job_id: str, progress: hosts.Progress, node: str = "", attempt: int | 
     written = [os.path.join(outcome.base, change.name) for change in outcome.changes if change.holds_data]
     deleted = [os.path.join(outcome.base, one.name) for one in outcome.changes if one.kind is Kind.DELETED and one.sent]
     return Fetched(outcome.attempt, directory, obstacles, written, deleted)
+
+
+def _trusted(tops: Iterable[str], upload: Upload | None) -> dict[str, bool]:
+    """Return those directories that a download may change, and whether each was named. A job can edit its own list."""
+    sent = {directory.path: directory.is_named for directory in upload.directories} if upload else {}
+    return {top: sent.get(top, False) for top in tops if top in sent or (not upload and job_files.is_project(top))}
 
 
 def _parts(files: Sequence[Change]) -> Iterator[tuple[Change, int, int]]:
@@ -105,3 +117,9 @@ def remove(job_id: str) -> list[str]:
     managers, names = all_managers()
     is_gone, _ = hosts.ask(managers, job_files.copies.remove, job_id)
     return [name for node, name in names.items() if not is_gone.get(node)]
+
+
+def may_have_files(record: Record) -> bool:
+    """Return whether a job has run in a copy."""
+    directories = record.order.upload.directories if record.order.upload else ()
+    return any(one.state != IN_PLACE for one in directories) and bool(record.started_s or record.earlier)

@@ -17,6 +17,7 @@ from zmesh import _system, actor
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._api.observer import Observer, publish
+from zmesh._base.own_work import own_work
 from zmesh._jobs import directories, streams
 from zmesh._jobs.backlogs import backlogs_of
 from zmesh._jobs.hosts import NAMESPACE, find_manager, manager_name
@@ -71,6 +72,7 @@ class _LocalRun:
     has_released_cpus: bool = False
 
 
+@own_work
 class JobManager:
     """The job manager actor. A background thread steps the job table; one lock guards all state."""
 
@@ -348,6 +350,7 @@ def ensure_manager(node: str, timeout_s: float | None = None) -> Any:
         raise
 
 
+@own_work
 def _create_manager(node: str) -> Any:
     """Return this host's job manager, creating it if necessary.
 

@@ -15,6 +15,7 @@ from zmesh import _system
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._api.internal import node_variables, with_local_stand_in
+from zmesh._base.own_work import own_work
 from zmesh._jobs import directories, streams
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs.log_directory import recreate
@@ -42,6 +43,7 @@ class NoStore:
         """Do nothing."""
 
 
+@own_work
 class JobRunner:
     """An actor that runs and supervises one command. Call `start` first."""
 

@@ -18,7 +18,7 @@ from zmesh._options.limits import JOB_CONFIG_VARIABLE
 LOGS_PREFIX = "zmesh-job-logs-"  # of the directory that contains them, and the logs
 FILES_SUFFIX = "-files"
 KEPT_PREFIX = "zmesh-job-files-"  # of a directory with the written files of one job
-COPY_MARK = "-attempt-"  # in the name of a directory of _runtime/files/job_copies.py
+COPY_MARK = "-attempt-"  # in the name of a directory of _runtime/files/jobs/copies.py
 _REPRODUCIBLE = ("__pycache__", ".venv", "node_modules")
 
 _held: dict[str, int] = {}  # the descriptor of each locked directory

@@ -186,13 +186,29 @@ def _defaults(directories: Sequence[str]) -> dict[str, str]:
             real = os.path.realpath(link)
             is_new = not any(is_below(real, top) for top in found.values())
             is_environment = os.path.exists(f"{real}/pyvenv.cfg")
-            if is_new and is_project(real) and not is_environment and len(found) < DIRECTORIES_MAX:
+            if (
+                is_new
+                and is_project(real)
+                and not (is_environment or may_be_secret(link))
+                and len(found) < DIRECTORIES_MAX
+            ):
                 found[real] = real
             # Hosts follow a link by its text, which may pass through further links.
             target = os.path.normpath(os.path.join(directory, os.readlink(link)))
             if real in found and is_text(target) and os.path.realpath(target) == real:
                 found.setdefault(target, real)
     return found
+
+
+def may_be_secret(link: str) -> bool:
+    """Return whether a link leads to or through a hidden entry of the home directory, or to a file like `.env`."""
+    from fnmatch import fnmatchcase
+
+    home = os.path.expanduser("~")
+    targets = os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(link))), os.path.realpath(link)
+    if any(target.startswith((f"{home}/.", f"{os.path.realpath(home)}/.")) for target in targets):
+        return True
+    return any(fnmatchcase(os.path.basename(target), pattern) for target in targets for pattern in SECRETS)
 
 
 def _links_in(directory: str) -> list[str]:

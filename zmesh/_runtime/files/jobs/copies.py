@@ -4,6 +4,7 @@ import functools
 import io
 import json
 import os
+import re
 import stat
 import time
 import zipfile
@@ -19,8 +20,10 @@ from zmesh._runtime.files.changes import Change, Kind, Metadata, Record
 from zmesh._runtime.files.jobs import chunks
 from zmesh._runtime.files.jobs.manifest import Entry, chunk_of
 from zmesh._runtime.share.settings import is_below
+from zmesh.exceptions import MeshError
 
 JOURNALS = ("-wal", "-journal")  # SQLite appends these to the name of a database, with which they form a whole
+REPOSITORY = re.compile(r"/\.git(/|\Z)", re.IGNORECASE)
 _EXIT_S = 5.0  # the processes of a job that has just finished may hold its copy for this long
 
 
@@ -73,8 +76,13 @@ def create(
         directories = [entry.name for entry in changes.entries(copy) if entry.kind is Kind.DIRECTORY]
         changes.write_record(copy, Record(root, os.sep, tops, directories, files))
 
-    cache = Cache(os.path.join(cache_root(), changes.PROJECTS))
+    cache = Cache(projects := os.path.join(cache_root(), changes.PROJECTS))
     name = f"{_prefix(job_id)}{attempt}{changes.AUTOMATIC}"
+    if os.path.exists(os.path.join(projects, name + changes.RECORD)) and not cache.remove(name):
+        raise MeshError(
+            "its host has files of an earlier job with this ID. Fetch or remove those, or use another ID; see "
+            "`zmesh leftovers`"
+        )
     return cache.get(name, build)
 
 
@@ -117,10 +125,11 @@ def find(job_id: str) -> Outcome | None:
             if database not in changed and not digest.startswith(changes.LINK):
                 metadata = changes.metadata_of(os.lstat(os.path.join(copy, database)))
                 changed[database] = Change(database, Kind.FILE, metadata, digest)
-    # `git status` rewrites the index, to note the times of the files.
-    for index in [name for name in changed if f"/{name}".endswith("/.git/index")]:
-        if sum(is_below(name, os.path.dirname(index)) for name in changed) == 1:
-            del changed[index]
+    # `git status` rewrites the indexes, also those of submodules, to note the times of the files.
+    in_git = [name for name in changed if REPOSITORY.search(f"/{name}")]
+    if all(name.endswith("/index") for name in in_git):
+        for name in in_git:
+            del changed[name]
     return Outcome(attempt, copy, record.root, record.base, record.tops, list(changed.values()))
 
 

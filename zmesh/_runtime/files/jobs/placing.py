@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import fcntl
 import itertools
 import os
 import shutil
@@ -11,7 +12,7 @@ from collections.abc import Iterator
 
 from zmesh._options.ignore_files import IGNORE_FILES
 from zmesh._runtime.files.changes import Change, Kind, digest_of
-from zmesh._runtime.files.jobs.copies import JOURNALS, Outcome
+from zmesh._runtime.files.jobs.copies import JOURNALS, REPOSITORY, Outcome
 from zmesh._runtime.share.settings import is_below
 
 STAGING_PREFIX = ".zmesh-download-"
@@ -67,6 +68,16 @@ class Download:
                 os.utime(path, ns=(change.metadata.mtime_ns,) * 2)
                 os.fsync(file.fileno())  # the host is about to delete its own
 
+    @contextlib.contextmanager
+    def alone(self) -> Iterator[None]:
+        """Keep other downloads into these directories waiting."""
+        with contextlib.ExitStack() as locks:
+            for top in sorted(self._tops):
+                with contextlib.suppress(OSError):  # it is missing, or its file system has no such locks
+                    locks.callback(os.close, fd := os.open(top, os.O_RDONLY))
+                    fcntl.flock(fd, fcntl.LOCK_EX)
+            yield
+
     def obstacles(self) -> Iterator[str]:
         """Yield a phrase for each change that cannot be applied without a loss."""
         for path, change in self._changes.items():
@@ -74,14 +85,20 @@ class Download:
             top = self._top_of(path)
             if not top:
                 yield f"{shown} is outside the job's directories"
-            elif is_below(path, f"{top}/.git") and not self._tops[top]:
+            elif REPOSITORY.search(path, len(top)) and not self._tops[top]:
                 yield f"{shown} is in .git"
+            elif path.startswith(hidden := os.path.realpath(os.path.expanduser("~")) + "/.") and len(top) < len(hidden):
+                yield f"{shown} is hidden in your home directory"
             elif problem := self._why_not(path, change, top):
                 yield f"{shown} {problem}"
 
     def _why_not(self, path: str, change: Change, top: str) -> str:
         parents = list(itertools.accumulate(os.path.relpath(path, top).split(os.sep), os.path.join, initial=top))[:-1]
         existing = top
+        if change.kind is not Kind.DELETED and any(
+            self._changes[up].holds_data for up in self._changes.keys() & parents
+        ):
+            return "is below a file or link"
         for parent in parents:
             if parent in self._changes and self._changes[parent].kind is Kind.DIRECTORY and self._changes[parent].sent:
                 return ""  # it will take the place of a file or link, which is checked itself

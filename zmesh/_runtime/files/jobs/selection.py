@@ -14,9 +14,12 @@ from zmesh._options.ignore_files import IGNORE_FILES
 from zmesh._runtime.files.changes import DIGEST_BYTES, LINK, is_environment
 from zmesh._runtime.files.jobs import chunks, manifest
 from zmesh._runtime.files.jobs.manifest import CHUNK_BYTES, Chunk, Entry, Manifest, chunk_of
+from zmesh._runtime.files.jobs.placing import STAGING_PREFIX
 from zmesh._runtime.share.export.tree import Tree
+from zmesh._runtime.share.settings import may_be_secret
 from zmesh.exceptions import ConfigError
 
+_SKIPPED = ("__pycache__", STAGING_PREFIX)
 SETTLED_NS = 3 * 10**9  # a file that was changed more recently may change again without a new time
 
 
@@ -29,7 +32,7 @@ class Selection:
         skipped: Those not to enter from another.
 
     Raises:
-        ConfigError: A directory cannot be read, or has a link to one that the job does not take.
+        ConfigError: A directory cannot be read, or has a link to a secret or to one that the job does not take.
     """
 
     def __init__(self, tree: Tree, tops: Iterable[str], skipped: Collection[str]) -> None:
@@ -52,7 +55,7 @@ class Selection:
         folders = [top]
         while folders:
             with os.scandir(folders.pop()) as listing:
-                paths = sorted(entry.path for entry in listing if entry.name != "__pycache__")
+                paths = sorted(entry.path for entry in listing if not entry.name.startswith(_SKIPPED))
             for path in paths:
                 try:
                     status = os.lstat(path)
@@ -80,7 +83,7 @@ class Selection:
         """A link to a file outside the job's directories becomes that file."""
         target = os.readlink(path)
         link = self._tree.link_target(os.fsencode(path), os.fsencode(target))
-        if link.refusal and os.path.isdir(path):
+        if link.refusal and (os.path.isdir(path) or (os.path.exists(path) and may_be_secret(path))):
             raise ConfigError(link.refusal)
         if link.refusal and os.path.isfile(path):
             if not self._tree.is_hidden(os.fsencode(path), status := os.stat(path), None):
