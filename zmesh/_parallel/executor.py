@@ -37,7 +37,7 @@ from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
-from zmesh._parallel.refusals import Refusals
+from zmesh._parallel.refusals import Future, Refusals
 from zmesh._parallel.slices import SlicedMap, any_chunk_failed, calls_expected, cut_front, record_overhead
 from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import WorkerExit
@@ -158,7 +158,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             RuntimeError: The executor has been shut down, or the program is exiting.
             BrokenProcessPool: The initializer failed.
         """
-        future: futures.Future[R] = futures.Future()
+        future = Future()
+        future.refusals = self._refusals
         self._add(Call(*self._capture(fn).for_arguments(args, kwargs), future))
         return future
 

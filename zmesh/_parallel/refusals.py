@@ -1,6 +1,8 @@
 """Keeps a pool from ending in silence if the mesh could not run its calls, and the program never fetched a result."""
 
+from concurrent import futures
 from types import TracebackType
+from typing import Any
 
 from zmesh._base.tracebacks import is_refusal
 from zmesh.exceptions import (
@@ -19,12 +21,13 @@ class Refusals:
     """The errors of one pool's calls that the standard library's pools would not have had. Thread-safe."""
 
     def __init__(self) -> None:
-        self._errors: list[tuple[BaseException, TracebackType | None]] = []
+        self._errors: dict[int, tuple[BaseException, TracebackType | None]] = {}  # by `id`
+        self._is_seen = False
 
     def add(self, error: BaseException) -> None:
         """Record an error, before its future gets it."""
         if len(self._errors) < ERRORS_MAX:
-            self._errors.append((error, error.__traceback__))
+            self._errors[id(error)] = error, error.__traceback__
 
     def add_if_of_mesh(self, error: BaseException) -> None:
         """Like `add`, unless the call or its arguments are at fault."""
@@ -37,8 +40,23 @@ class Refusals:
         if is_refusal(error) or isinstance(error, RuntimeEnvError):
             self.add(error)
 
+    def mark_seen(self, error: BaseException | None) -> None:
+        """Note that the program has fetched an error without raising it."""
+        self._is_seen = self._is_seen or id(error) in self._errors
+
     def check(self) -> None:
         """Raise the first error, unless the program has seen one: raising an exception extends its traceback."""
-        errors, self._errors = self._errors, []
-        if errors and all(error.__traceback__ is traceback for error, traceback in errors):
+        errors, self._errors = list(self._errors.values()), {}
+        if errors and not self._is_seen and all(error.__traceback__ is traceback for error, traceback in errors):
             raise errors[0][0]
+
+
+class Future(futures.Future[Any]):
+    """The future of a pool's call. zmesh's own code uses the base class's `exception`."""
+
+    refusals: Refusals
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Return the call's error, which then counts as seen."""
+        self.refusals.mark_seen(error := super().exception(timeout))
+        return error

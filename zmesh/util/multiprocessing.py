@@ -72,7 +72,7 @@ class AsyncResult(standard.AsyncResult[Any]):
         callback, error_callback = self._callbacks
         try:
             # An error that has been raised counts as seen by the program; see _parallel/refusals.py.
-            errors = (future.exception() for future in self._futures if error_callback is None)
+            errors = (Future.exception(future) for future in self._futures if error_callback is None)
             self._error = next((error for error in errors if error is not None), None)
             if self._error is None:
                 self._value = self._joined([future.result() for future in self._futures])

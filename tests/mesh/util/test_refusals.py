@@ -33,6 +33,8 @@ def test_join_and_exit_raise_an_error_that_nobody_has_seen():
 def test_an_error_that_was_fetched_is_not_raised_again():
     with zmesh.Executor(1, options=BROKEN) as executor, pytest.raises(Exception, match="py_executable"):
         executor.submit(abs, 1).result()
+    with zmesh.Executor(1, options=BROKEN) as executor:
+        assert "py_executable" in str(executor.submit(abs, 1).exception())
 
 
 @pytest.mark.parametrize(("initializer", "call"), [(None, "1 / 0"), (None, "os._exit(1)"), (os.abort, "1")])
