@@ -134,6 +134,7 @@ class RankWorker:
         """Describe the first of the ranks' test ports that this host cannot reach, or return ""."""
         return network.first_unreachable(endpoints)
 
+    @own_work
     def enter_trial(self, directory: str, marker: Stamp) -> tuple[str, str]:
         """Change to the directory of a Tune trial. Return this host's name, and the path here if it is a private one.
 
@@ -152,6 +153,7 @@ class RankWorker:
         """Fill the private directory of `enter_trial`."""
         host_folder.receive(files, self._trial_directory)
 
+    @own_work
     def begin(
         self,
         session_args: tuple[RankInfo, str, Checkpoint | None, int, str],

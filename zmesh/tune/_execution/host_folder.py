@@ -19,6 +19,7 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.log import warn
+from zmesh._base.own_work import own_work
 from zmesh._base.plural import some
 from zmesh._runs.checkpoints import Checkpoint, is_checkpoint_folder, snapshot_files
 from zmesh.exceptions import GetTimeoutError, MeshError
@@ -192,6 +193,7 @@ def receive(changes: Changes | None, directory: str) -> Versions:
     return versions
 
 
+@own_work
 def discard(directories: list[str]) -> None:
     """Delete private directories whose files the driver has."""
     for directory in directories:
@@ -203,6 +205,7 @@ def discard(directories: list[str]) -> None:
         shutil.rmtree(removed, ignore_errors=True)
 
 
+@own_work
 def _all_changes(directory: str) -> Changes | None:
     try:
         with open(_record_of(directory), encoding="ascii") as record:

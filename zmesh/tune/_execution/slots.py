@@ -14,6 +14,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh._base.stamps import Stamp
 from zmesh._runs.checkpoints import LENT_DIR
 from zmesh._runs.interrupt import has_deferred_interrupt, interrupt, is_clean_exit
@@ -112,6 +113,7 @@ class Slot:
         self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
         self._deadline = 0.0  # the end of the time budget, by time.time(); no trial starts after it
 
+    @own_work
     def process_info(self) -> tuple[str, dict[str, Any], str, bool]:
         """Return the node ID, the process details that are added to each result, and the result of `host_path`."""
         process = {"pid": os.getpid(), "hostname": self._host}
@@ -308,6 +310,7 @@ def _is_stop(error: BaseException) -> bool:
     return isinstance(error, TrialStopped) or isinstance(error.__cause__, TrialStopped)
 
 
+@own_work
 def last_started_trial(folder: str, where: dict[str, Any]) -> str:
     """Return the ID of the last trial that a process ran, or "" if this host has no record of it.
 
