@@ -96,6 +96,7 @@ def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str
     from zmesh._api import functions as api
     from zmesh.serve.run import run_only
 
+    sys.path.insert(0, os.getcwd())  # before connecting, so that it counts as the program's directory
     try:
         api.init("auto")
     except NotRunningError as error:

@@ -113,6 +113,15 @@ def may_use_other_hosts() -> bool:
     return not node_info().is_in_process and auto_init().environments.may_use_other_hosts
 
 
+def snapshot_digest() -> str:
+    """Return the digest of the files that a detached actor would get on other hosts now, or "" if it needs none."""
+    environments = auto_init().environments
+    if not may_use_other_hosts():
+        return ""
+    added = environments.options_for_detached({**environments.program_package(), "env": environments.of_task(None)})
+    return str(added["snapshot"].digest) if "snapshot" in added else ""
+
+
 def private_directory(key: str, name: str) -> str:
     """Return the directory for a key in this host's cache. `zmesh leftovers` lists the files that stay there."""
     from zmesh._runtime.files import leftovers

@@ -64,11 +64,6 @@ def mark_exiting() -> None:
     _exiting.set()
 
 
-def is_exiting() -> bool:
-    """Return whether the program's main module has ended."""
-    return _exiting.is_set()
-
-
 def preserve_sigint_exit(interrupted: bool) -> None:
     """Make a program that was ended by Ctrl-C exit with SIGINT, so that an enclosing shell loop stops too.
 

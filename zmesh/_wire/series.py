@@ -13,7 +13,6 @@ SERIES_MAX, SERIES_BYTES = 1000, 512
 NODE_SERIES_MAX = 10_000  # the maximum total number of series that a node keeps for its workers and exited drivers
 TABLE_BYTES = SERIES_MAX * SERIES_BYTES
 _HEAD = struct.Struct("=ddH")
-_CELLS = SERIES_BYTES // 8  # 8-byte cells per series
 
 
 class SeriesTable:

@@ -93,7 +93,7 @@ def run_in_replicas(
     preloads = [internal.heavy_modules([plan.target]) for plan in plans]
     deployments = [(part.blob, part.refs, modules) for part, modules in zip(packed, preloads, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
-    digest = _digest([part.comparable for part in packed], plans)
+    digest = f"{_digest([part.comparable for part in packed], plans)} {internal.snapshot_digest()}"
     _require_capacity(options.values())
     if running is not None:
         reason = _why_replace(running, digest, options, prefix, source)
@@ -172,9 +172,12 @@ def _why_replace(
     must want new ones, for a reason that zmesh cannot see, such as new weights.
     """
     old_prefix, old_options = running.config[1]
-    if running.digest != digest or (old_prefix is None) != (prefix is None):
+    (old_code, _, old_files), (code, _, files) = running.digest.partition(" "), digest.partition(" ")
+    if old_code != code or (old_prefix is None) != (prefix is None):
         return "its code, its arguments, its version or an option that replicas start with has changed"
     for name, new in options.items():
+        if old_files != files and not _is_same_value(old_options[name].user_config, new.user_config):
+            return f"the user_config of {name} has changed, and so have files that reconfigure() may read"
         if _removes_setting(old_options[name].user_config, new.user_config):
             reason = f"the user_config of {name}, or one of its keys, was removed, which reconfigure() may not undo"
             warn(

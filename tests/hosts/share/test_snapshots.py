@@ -51,6 +51,61 @@ def test_a_write_an_omitted_file_and_a_changed_one_fail_the_task(lab):
     run(lab, program)
 
 
+def test_so_does_a_generator_or_constructor_that_finds_nothing_in_an_omitted_directory(lab):
+    program = """
+        on_host = zmesh.remote(resources={"h1": 1})
+        @on_host
+        def items():
+            yield from glob.glob("large/*")
+        @on_host
+        class Loader:
+            def __init__(self):
+                self.names = glob.glob("large/*")
+            def get(self):
+                return self.names
+        assert "16 MiB" in error_on(0, lambda: zmesh.get(list(items.remote())))
+        loader = Loader.remote()
+        assert all("16 MiB" in error_on(0, zmesh.get, loader.get.remote()) for _ in range(2))
+    """
+    run(lab, program)
+
+
+def test_a_new_actor_imports_the_current_code(lab):
+    program = """
+        @zmesh.remote(resources={"h2": 1})
+        class Reader:
+            def get(self):
+                return __import__("helper").X
+        for value in 1, 22, 333:
+            write("helper.py", f"X = {value}")
+            assert zmesh.get(Reader.remote().get.remote()) == value
+    """
+    run(lab, program)
+
+
+def test_serve_deploys_the_files_of_its_directory_and_reloads_them_with_a_new_user_config(lab):
+    program = """
+        import zmesh.serve
+        write("app.py", '''if 1:
+            from zmesh import serve
+            @serve.deployment(ray_actor_options={"resources": {"h1": 0.5}})
+            class Model:
+                def reconfigure(self, config):
+                    self.weights = open("in/a").read()
+                def __call__(self):
+                    return self.weights
+            def build(arguments):
+                return Model.options(user_config=arguments).bind()
+        ''')
+        for weights in "first", "second":
+            write("in/a", weights)
+            subprocess.run(["zmesh", "serve", "deploy", "app:build", f"v={weights}"], check=True, capture_output=True)
+            assert zmesh.serve.get_app_handle("default").remote().result() == weights
+        zmesh.serve.shutdown()
+    """
+    run(lab, program)
+
+
 def test_a_working_dir_is_scratch_space_there_and_live_elsewhere(lab):
     program = """
         zmesh.init(runtime_env={"working_dir": ".", "excludes": ["large"]})

@@ -66,3 +66,24 @@ def test_imports_equal_those_of_python(tmp_path, seed):
         for code in (PLAIN, ARCHIVED)
     )
     assert archived == plain
+
+
+EDITABLE = """
+import sys
+from zmesh._options import archives
+from zmesh._runtime.files import cache, modules
+from zmesh._runtime.program.code import Code
+
+selection = modules.Selection(None, [f"{sys.argv[1]}/source"], {}, ["secrets_*.py"])
+cache.unzip(archives.pack(selection.files)[1], unpacked := f"{sys.argv[1]}/cache/archive")
+(code := Code(lambda directory: False)).use(unpacked, selection.index.encode())
+sys.path += [f"{sys.argv[1]}/site-packages", code.entry_for(f"{sys.argv[1]}/source")]
+import library
+print(library.VERSION, len(selection.files))
+"""
+
+
+def test_an_editable_module_that_only_tasks_import_is_current_and_excluded_ones_stay(tmp_path):
+    for name, version in ("source/library", 2), ("site-packages/library", 1), ("source/secrets_of_mine", 0):
+        (tmp_path / name).parent.mkdir(exist_ok=True), (tmp_path / f"{name}.py").write_text(f"VERSION = {version}")
+    assert subprocess.check_output([sys.executable, "-B", "-c", EDITABLE, tmp_path], text=True) == "2 1\n"

@@ -37,12 +37,12 @@ class DriverFiles:
         self._code: tuple[Any, list[Any]] = None, []  # the state of its inputs, and the last result of `code`
         self._snapshots: deque[tuple[Any, Package, Any]] = deque(maxlen=SNAPSHOTS_KEPT)  # (selection, package, ref)
 
-    def code(self, user_modules: Sequence[ModuleType]) -> list[Any]:
+    def code(self, user_modules: Sequence[ModuleType], excludes: Sequence[str]) -> list[Any]:
         """Return [digest, ObjectID, index] of the program's modules as they are now."""
         paths, imported = modules.own_import_path(), modules.imported_files(user_modules)
         state, code = self._code
         if state != (paths, imported, [*map(_changed_ns, self._inputs)]):
-            began_ns, selection = time_ns(), modules.Selection(self._share, paths, imported)
+            began_ns, selection = time_ns(), modules.Selection(self._share, paths, imported, excludes)
             code = [*self._pack("code", selection.files), selection.index.encode()]
             self._inputs = selection.inputs
             changed_ns = [*map(_changed_ns, self._inputs)]

@@ -5,7 +5,7 @@ import itertools
 import os
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from importlib.machinery import all_suffixes
 from types import ModuleType
 
@@ -47,13 +47,16 @@ class Selection:
     Args:
         paths: The result of `own_import_path`.
         imported: The result of `imported_files`.
+        excludes: Those of the program's runtime environment.
 
     Attributes:
         inputs: The paths on which the selection depends.
     """
 
-    def __init__(self, share: Share | None, paths: list[str], imported: dict[str, str]) -> None:
-        self._share, self._imported = share, imported
+    def __init__(
+        self, share: Share | None, paths: list[str], imported: dict[str, str], excludes: Sequence[str] = ()
+    ) -> None:
+        self._share, self._imported, self._excludes = share, imported, excludes
         self._files: dict[str, File] = {}
         self._room_bytes = BYTES_MAX
         self._rules: dict[tuple[str, bool], Exclusions] = {}
@@ -137,7 +140,8 @@ class Selection:
         top = next((top for top in tops if is_below(path, top)), "")
         key = top or base, bool(top) or path not in self._imported
         if key not in self._rules:
-            self._rules[key] = Exclusions(key[0], rayignore=False, gitignore=key[1])
+            forced, rayignore = (self._excludes, ray_mode.has_semantics()) if key[1] else ((), False)
+            self._rules[key] = Exclusions(key[0], (), forced, rayignore=rayignore, gitignore=key[1])
         try:
             return self._rules[key].excludes(os.path.relpath(path, key[0]))
         except (OSError, ConfigError):

@@ -104,8 +104,8 @@ class Code:
         raise ImportError("it is not a directory of the program")
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        """Find a module that the program has imported. The host's own is used only if it has the same source."""
-        if name not in self.index.imported:
+        """Find one of the program's modules. The host's own is used only if it has the same source."""
+        if name not in self.index.imported and not (path is None and self._adopt(name)):
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # an earlier finder may be the caller
         others = (finder for finder in later if not isinstance(finder, Code | _LateModules))
@@ -115,6 +115,18 @@ class Code:
         sent = _Finder(self, self.index.imported[name][0]).find_spec(name)
         is_namespace = own is not None and not own.has_location and (sent is None or not sent.has_location)
         return own if is_namespace else sent
+
+    def _adopt(self, name: str) -> bool:
+        """Count an archived module as imported if the host's packages come before it on the import path."""
+        last_installed = max((n for n, entry in enumerate(sys.path) if is_installed(f"{entry}/")), default=0)
+        bases = [
+            entry.removeprefix(self.unpacked) for entry in sys.path[last_installed:] if entry.startswith(self.unpacked)
+        ]
+        for base, file in itertools.product(bases, (f"{name}/__init__.py", f"{name}.py")):
+            if name not in sys.stdlib_module_names and os.path.isfile(f"{self.unpacked}{base}/{file}"):
+                self.index.imported[name] = base, [file]
+                return True
+        return False
 
     def _may_stand_in(self, name: str, spec: ModuleSpec) -> bool:
         origin = str(spec.origin)

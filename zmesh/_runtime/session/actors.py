@@ -81,6 +81,7 @@ class Actors:
             StoreFullError: large arguments do not fit into the object store.
         """
         session, core = self._session, self._session.core
+        spec = session.tasks.with_current_code(spec)
         payload, inputs = self.pack(spec, args, kwargs)
         with session.reactor.turn() as now:
             handle = core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
@@ -117,6 +118,7 @@ class Actors:
             SerializationError, StoreFullError: see `create`.
             MeshError: the node was lost.
         """
+        spec = self._session.tasks.with_current_code(spec)
         packed_description = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
         if detached:
             entry, packed_description, created = self.detached.create(

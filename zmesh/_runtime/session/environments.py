@@ -209,7 +209,7 @@ class Environments:
     def program_package(self) -> dict[str, Any]:
         """Return the task options that other hosts need, or {} if none runs the job's tasks.
 
-        "code" has the program's modules; see files/code.py. "versions" lets a worker detect that its distributions
+        "code" has the program's modules; see program/code.py. "versions" lets a worker detect that its distributions
         differ from the driver's; see package_versions.py.
         """
         if not (self.began and self.may_use_other_hosts and self._sends_program):
@@ -217,7 +217,7 @@ class Environments:
         from zmesh._runtime.program import package_versions
 
         with _packing:
-            code = self._files().code(change_detection.user_modules())
+            code = self._files().code(change_detection.user_modules(), self.here.get("excludes", ()))
             return {"code": code, "versions": (self._session.job, package_versions.summary())}
 
     def options_for_detached(self, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -67,6 +67,7 @@ class EnvironmentsInterface(Protocol):
 class TasksInterface(Protocol):
     """Registers functions. See tasks.py."""
 
+    def with_current_code(self, base: Spec) -> Spec: ...
     def register(
         self,
         function: Any,

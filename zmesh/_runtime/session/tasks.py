@@ -46,6 +46,7 @@ class Tasks:
         self._stored_blobs: weakref.WeakValueDictionary[bytes, StoredBlob] = weakref.WeakValueDictionary()  # by digest
         # What the refs of each spec's `held` objects have recorded; see class_updates.py.
         self._held_classes: weakref.WeakKeyDictionary[Spec, list[ClassVersions]] = weakref.WeakKeyDictionary()
+        self._with_code: weakref.WeakKeyDictionary[Spec, Spec] = weakref.WeakKeyDictionary()  # see `with_current_code`
         # Whether a function or class of the user has been registered. Those of zmesh._jobs do not count.
         self.has_user_code = False
 
@@ -133,6 +134,25 @@ class Tasks:
         options["options"] = options.get("options", {}) | {
             name: value for name, value in sent.items() if value is not None
         }
+
+    def with_current_code(self, base: Spec) -> Spec:
+        """Return the spec for a new actor of a class: a copy, if the program's modules have changed."""
+        if "code" not in base.options:
+            return base
+        self._session.check_open()
+        spec, sent = self._with_code.get(base, base), self._session.environments.program_package()
+        if "code" in sent and sent["code"] != spec.options["code"]:
+            names = ("num_returns", "digest", "blob", "max_retries", "priority", "held", "fallbacks", "call_site")
+            fields = {name: getattr(base, name) for name in names}
+            with self._reactor.lock:
+                spec = self._core.new_spec(base.job, base.name, base.shape, options=base.options | sent, **fields)
+                spec.stored_blob, spec.defined, spec.modules = base.stored_blob, base.defined, base.modules
+                if base.siblings is not None:
+                    spec.join(base.siblings)
+                self._with_code[base] = spec
+        if spec is not base:
+            spec.held, self._held_classes[spec] = base.held, self._held_classes.get(base, [])
+        return spec
 
     def _store_if_large(self, pickled: PickledFunction) -> StoredBlob | None:
         """Put a large function into the object store if other hosts may need it, and there is space."""

@@ -161,7 +161,7 @@ class ActorProcess:
         try:
             with contextlib.nullcontext() if self.loop is None else self.loop.constructing():
                 self.instance = cls(*args, **kwargs)
-            shared.finish_task(started_s)
+            self._worker.check_files(started_s)
             if checkpoint_plan is not None:
                 self.checkpoints = self._new_checkpoints(*checkpoint_plan)
                 self.checkpoints.restore(is_restart=self.restarts > 0)

@@ -28,7 +28,6 @@ from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.reactor.waiter import IDLE_S, Waiter
 from zmesh._runtime.session.futures import settle
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker.group_loops import SharedLoop, run_until, start_loop
 from zmesh._runtime.worker.init_loop import as_if_running
 from zmesh._runtime.worker.interface import (
@@ -381,7 +380,7 @@ class ActorLoop:
             if call.stopped is not None:
                 await values.aclose()
                 break
-        shared.finish_task(call.started)
+        self._worker.check_files(call.started)
         return stream_ended(call)
 
     @contextlib.contextmanager

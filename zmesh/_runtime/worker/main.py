@@ -561,8 +561,14 @@ class Worker:
                 if hasattr(values, "close"):
                     values.close()  # raises GeneratorExit at the generator's current `yield`
                 break
-        shared.finish_task(running.started)
+        self.check_files(running.started)
         return stream_ended(running)
+
+    def check_files(self, started_s: float) -> None:
+        """At the end of a generator or constructor, raise if it has used a file that is not the program's."""
+        if self._checks_host:
+            self._check_host()
+        shared.finish_task(started_s)
 
     def send_item(self, running: Running, value: Any) -> None:
         """Serialize an item that a generator task has yielded, and send it to the task's owner."""
