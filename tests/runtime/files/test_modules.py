@@ -84,6 +84,7 @@ print(library.VERSION, len(selection.files))
 
 
 def test_an_editable_module_that_only_tasks_import_is_current_and_excluded_ones_stay(tmp_path):
+    (tmp_path / "cache").mkdir()
     for name, version in ("source/library", 2), ("site-packages/library", 1), ("source/secrets_of_mine", 0):
         (tmp_path / name).parent.mkdir(exist_ok=True), (tmp_path / f"{name}.py").write_text(f"VERSION = {version}")
     assert subprocess.check_output([sys.executable, "-B", "-c", EDITABLE, tmp_path], text=True) == "2 1\n"
