@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.until import until
 from zmesh._base import stamps
 from zmesh._jobs import directories, downloads
 from zmesh._jobs.job_table import JobTable
@@ -349,3 +350,11 @@ def test_a_job_takes_no_secret_through_a_link(project, monkeypatch, target):
     (project / "config").symlink_to(f"../{target}")
     with pytest.raises(ConfigError, match="config leaves the shared directories"):
         select(project)
+
+
+def test_a_change_that_keeps_the_size_and_the_time_is_fetched(project):
+    (project / "settings").write_text("lr=0.1")
+    before = (file := send(project) / "settings").stat()
+    until(lambda: file.write_text("lr=0.2") and file.stat().st_ctime_ns != before.st_ctime_ns)
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert (fetch(project), (project / "settings").read_text()) == (([], None), "lr=0.2")

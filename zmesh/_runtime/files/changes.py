@@ -44,6 +44,7 @@ class Metadata(NamedTuple):
     mtime_ns: int = 0
     inode: int = 0
     mode: int = 0
+    ctime_ns: int = 0
 
 
 class Change(NamedTuple):
@@ -100,7 +101,7 @@ def write_record(copy: str, record: Record) -> None:
 
 def metadata_of(status: os.stat_result) -> Metadata:
     """Return the metadata that a record holds of a file."""
-    return Metadata(status.st_size, status.st_mtime_ns, status.st_ino, status.st_mode)
+    return Metadata(status.st_size, status.st_mtime_ns, status.st_ino, status.st_mode, status.st_ctime_ns)
 
 
 def digest_of(path: str) -> str:
@@ -173,9 +174,9 @@ def changes(copy: str) -> Iterator[Change]:
 
 
 def _is_as_sent(path: str, now: Metadata, digest: str, before: Metadata) -> bool:
-    if not digest or now._replace(inode=0) != before._replace(inode=0):
+    if not digest or now._replace(inode=0, ctime_ns=0) != before._replace(inode=0, ctime_ns=0):
         return False
-    return now.inode == before.inode or digest_of(path) == digest
+    return now == before or digest_of(path) == digest
 
 
 def _changes_without_record(copy: str, package: str) -> Iterator[Change]:
