@@ -166,3 +166,8 @@ def test_a_program_on_its_own_host_starts_no_agent(lab):
     until(lambda: not lab.agents(1))
     lab.path(1, f"{HOME}/own/go").touch()
     finish(process)
+
+
+def test_a_directory_that_a_job_has_just_filled_keeps_its_times_while_tar_reads_it(lab):
+    job = "mkdir -p o{}/sub; seq 100 >o{}/f; seq 9 >o{}/sub/g; tar czf o{}.tgz o{} && rm -r o{}"
+    assert lab.check(0, f"seq 60 | zmesh map '{job}'; ls *.tgz | wc -l", lab.project()).split() == ["60"]

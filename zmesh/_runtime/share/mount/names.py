@@ -378,6 +378,8 @@ class Names:
             permission = self._calls.call("access", node.place(), os.R_OK)
             self._adopt(node, await status)
             await permission
+        elif node.is_exported and node.checked_s < node.reshaped_s:  # tar fails if an estimated time is corrected later
+            self._adopt(node, await self._calls.call("stat", node.place()))
         return fuse.open_body(next(self._files.handles))
 
     async def readdir(self, node: Node, request: Request) -> bytes:
