@@ -140,3 +140,10 @@ def test_a_tensor_is_identified_by_its_contents():
     first, second = (digests_of({str(index): value for index, value in enumerate(values)}) for values in kept)
     assert first == second
     assert len(set(first.values())) == len(first)
+
+
+def test_a_module_that_is_passed_on_counts_as_a_whole(tmp_path):
+    program = "import zmesh, hl; print(zmesh.get(zmesh.remote(memo='memo')(lambda n: getattr(hl, n)()).remote('a')))"
+    for value in "1", "333":
+        (tmp_path / "hl.py").write_text(f"def a(): return {value}")
+        assert subprocess.check_output([sys.executable, "-B", "-c", program], cwd=tmp_path, text=True).strip() == value

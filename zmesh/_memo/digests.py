@@ -10,6 +10,7 @@ import contextlib
 import datetime
 import dis
 import functools
+import itertools
 import pickle
 import sys
 import types
@@ -318,7 +319,9 @@ def _used(function: types.FunctionType) -> dict[str, Any]:
                 found[before + name] = value
             elif is_user_module(value.__name__) and value not in seen:
                 seen.append(value)
-                todo.append((f"{before}{name}.", vars(value), attributes))
+                is_whole = name in _passed_on(function.__code__)  # as to `getattr`
+                own = {one for one in vars(value) if is_whole and not one.startswith("__")}
+                todo.append((f"{before}{name}.", vars(value), attributes | own))
     return found
 
 
@@ -332,6 +335,18 @@ def _names(code: types.CodeType) -> tuple[set[str], set[str]]:
             read |= more
             named |= others
     return read, named
+
+
+def _passed_on(code: types.CodeType) -> set[str]:
+    """Return the globals and attributes whose values code uses for more than to reach one of their attributes."""
+    instructions = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
+    names = {
+        one.argval
+        for one, following in itertools.pairwise(instructions)
+        if one.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
+        and not following.opname.endswith(("_ATTR", "_METHOD"))
+    }
+    return names.union(*(_passed_on(inner) for inner in code.co_consts if isinstance(inner, types.CodeType)))
 
 
 def code_of(code: types.CodeType, docstring: str | None = None) -> Any:
