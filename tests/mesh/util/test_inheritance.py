@@ -325,12 +325,15 @@ with {pool}(2, initializer=keep, initargs=(whole[2],)) as pool:
 
 
 SETTINGS = """
-import csv, decimal, locale, numpy
+import csv, decimal, locale, logging, numpy, tempfile
+tempfile.tempdir = '.'
+logging.captureWarnings(True)
 decimal.getcontext().prec = 50
 numpy.seterr(divide="raise"), numpy.set_printoptions(precision=2)
 sys.setrecursionlimit(5000), csv.field_size_limit(10**7), locale.setlocale(locale.LC_COLLATE, "C.UTF-8")
 def look(_):
     basics = sys.getrecursionlimit(), csv.field_size_limit(), locale.setlocale(locale.LC_COLLATE)
+    basics += tempfile.gettempdir(), warnings.showwarning.__module__
     return basics, 1 / decimal.Decimal(7), numpy.geterr(), str(numpy.ones(1) / 3)
 """
 LIBRARY_SETTINGS = """

@@ -5,6 +5,7 @@ Only those that differ from their defaults are recorded, because a worker must i
 
 import contextlib
 import importlib.util
+import os
 import pickle
 import sys
 from collections.abc import Callable
@@ -42,6 +43,12 @@ def _locales(locale: Any) -> dict[str, Any]:
     return _changed(dict.fromkeys(_LOCALE_CATEGORIES, "C"), current)
 
 
+def _chosen_directory(tempfile: Any) -> Any:
+    """`tempfile` also sets `tempdir` itself, to the default of this host."""
+    defaults = map(os.path.abspath, tempfile._candidate_tempdir_list())
+    return None if tempfile.tempdir is None or tempfile.tempdir in defaults else tempfile.tempdir
+
+
 def _set_locales(locale: Any, values: dict[str, str]) -> None:
     for name, value in values.items():
         with contextlib.suppress(locale.Error):  # most programs that adopt the user's locale do not depend on it
@@ -52,6 +59,12 @@ _SETTINGS = (
     _Setting("sys", lambda sys: sys.getrecursionlimit(), lambda sys, limit: sys.setrecursionlimit(limit)),
     _Setting("decimal", lambda decimal: decimal.getcontext(), lambda decimal, context: decimal.setcontext(context)),
     _Setting("csv", lambda csv: csv.field_size_limit(), lambda csv, limit: csv.field_size_limit(limit)),
+    _Setting(
+        "warnings",
+        lambda warnings: getattr(warnings.showwarning, "__module__", "") == "logging",
+        lambda _, is_on: importlib.import_module("logging").captureWarnings(is_on),
+    ),
+    _Setting("tempfile", _chosen_directory, lambda tempfile, path: setattr(tempfile, "tempdir", path)),
     _Setting("locale", _locales, _set_locales),
     _Setting("numpy", lambda np: _changed(_NUMPY_ERRORS, np.geterr()), lambda np, errors: np.seterr(**errors)),
     _Setting(
