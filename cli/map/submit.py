@@ -17,6 +17,7 @@ import zmesh
 from zmesh import _system
 from zmesh._api import cluster, connection, growth
 from zmesh._base.log import warn
+from zmesh._base.own_work import own_work
 from zmesh._options.variables import credentials
 from zmesh.exceptions import ConfigError
 
@@ -81,7 +82,10 @@ class Submitter:
         # Submit an empty batch, so that a worker starts while this process finishes its imports and lists the nodes.
         # It requests a CPU, so in a mesh without any it would wait for a pool that has just failed to deliver.
         has_cpus = any(self._node_cpus.values())
-        self._warm_up = None if settings.jobs or settings.on or not has_cpus else self._function.remote([])
+        self._warm_up = None
+        if has_cpus and not (settings.jobs or settings.on):
+            work: Any = own_work(functools.partial(worker.run, self._job_env))
+            self._warm_up = zmesh.remote(work).options(max_retries=0, name="start a worker").remote([])
 
     def _job_function(self) -> Any:
         function = job_function(self._job_env, self._name, live=self.live)

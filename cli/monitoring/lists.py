@@ -75,7 +75,11 @@ def task_table(rows: list["TaskRow"]) -> str:
     def took(task: "TaskRow") -> str:
         """Format how long a task ran, or how long it has been running or waiting."""
         if task["started_s"] is None and task["ended_s"]:
-            return "never ran"
+            return (
+                "-"
+                if task["error_type"] in ("ActorDiedError", "ActorUnavailableError", "NodeDiedError")
+                else "never ran"
+            )
         since = task["started_s"] or task["submitted_s"]
         return "-" if since is None else span(max(0.0, (task["ended_s"] or time.time()) - since))
 

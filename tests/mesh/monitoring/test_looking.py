@@ -189,3 +189,11 @@ def test_a_task_that_raises_waits_in_the_debugger_on_request(watch, monkeypatch,
     with pytest.raises(ZeroDivisionError):
         zmesh.get(ref)
     assert (watch.debuggers(), zmesh.get(zmesh.remote(abs).remote(-1))) == ([], 1)
+
+
+def test_a_task_that_waits_in_its_main_thread_has_no_samples(watch):
+    ref = zmesh.remote(lambda: time.sleep(1000)).remote()
+    await_running(watch, ref)
+    frames = watch.profile(seconds=0.5)["shared"]["frames"]
+    zmesh.cancel(ref, force=True)
+    assert frames == [] or not IS_LINUX
