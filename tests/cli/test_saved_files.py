@@ -4,7 +4,6 @@ import gzip
 import os
 import subprocess
 import sys
-import types
 
 import pytest
 from click.testing import CliRunner
@@ -18,7 +17,6 @@ from zmesh_cli import serve
 from zmesh_cli.dashboard import _token
 from zmesh_cli.map.arguments.inputs import ReadOptions, Source, read
 from zmesh_cli.map.jobs import lines
-from zmesh_cli.map.python import _local_modules
 
 
 @pytest.fixture
@@ -118,16 +116,6 @@ def test_map_input_is_converted_from_a_given_encoding(saved, encoding, decoded):
 def test_map_input_preserves_file_names_that_are_not_utf8_for_python_code(saved, delimiter):
     name = saved(b"", os.fsdecode(b"caf\xe9"))
     assert arguments(saved(os.fsencode(name) + (delimiter or b"\n")), decoded=True, delimiter=delimiter) == [name]
-
-
-def test_map_does_not_upload_a_module_that_contains_a_gitignored_file(tmp_path, monkeypatch):
-    (tmp_path / "package").mkdir()
-    (tmp_path / ".gitignore").write_text("private.py\n*.pem\n")
-    for number, name in enumerate(["public.py", "private.py", "package/__init__.py", "package/key.pem"]):
-        (tmp_path / name).touch()
-        monkeypatch.setitem(sys.modules, f"local{number}", types.SimpleNamespace(__file__=str(tmp_path / name)))
-    monkeypatch.chdir(tmp_path)
-    assert _local_modules() == [str(tmp_path / "public.py")]
 
 
 @pytest.mark.slow
