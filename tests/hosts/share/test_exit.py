@@ -80,3 +80,17 @@ def test_a_write_that_fails_at_exit_fails_shutdown(lab):
     assert "/mnt/last/state has failed: No space left" in error_on(0, zmesh.shutdown)
     """
     finish(lab.program(SAVER + program, share=".:/mnt/last"))
+
+
+def test_so_does_one_that_fails_when_a_pool_is_joined(lab):
+    lab.as_root(0, "mkdir -p /mnt/pool; mount -t tmpfs -o size=4k none /mnt/pool")
+    program = """
+    from zmesh.util.multiprocessing import Pool
+    def buffer():
+        sys.file = open("/mnt/pool/log", "ab", 100_000)
+        sys.file.write(bytes(50_000))
+    pool = Pool(1, options={"resources": {"h1": 1}})
+    pool.apply(buffer), pool.close(), pool.join()
+    assert "/mnt/pool/log has failed: No space left" in error_on(0, zmesh.shutdown)
+    """
+    finish(lab.program(program, share=".:/mnt/pool"))

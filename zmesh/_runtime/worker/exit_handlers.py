@@ -53,6 +53,7 @@ def finish_pool_worker() -> None:
     _join_threads(inf)
     atexit._run_exitfuncs()
     close_files()
+    shared.exit()
 
 
 def exit_natively() -> None:
