@@ -11,6 +11,7 @@ import pickle
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from zmesh._base.user_modules import is_zmesh_module
 from zmesh._parallel import members, memmaps
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, serialization
@@ -41,14 +42,16 @@ class Captured:
             the callable itself, which then shares its variables with the program.
         error: The exception raised while pickling it, if any.
         variables: Those of its code.
+        name: That of the user's function, for monitoring.
     """
 
-    __slots__ = ("code", "error", "rest", "variables")
+    __slots__ = ("code", "error", "name", "rest", "variables")
 
     def __init__(self, code: Pickled | None, rest: Rest, error: BaseException | None = None) -> None:
         self.code = code
         self.rest = rest
         self.error = error
+        self.name = "call"
         self.variables: CapturedGlobals | None = None
 
     def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple["Captured", Any, dict[str, Any]]:
@@ -71,7 +74,7 @@ class _WithMembers(Captured):
         self, plain: Captured, function: Callable[..., Any], instances: list[Any], capturer: "Capturer"
     ) -> None:
         super().__init__(plain.code, plain.rest)
-        self.variables = plain.variables
+        self.variables, self.name = plain.variables, plain.name
         self._plain, self._capturer = plain, capturer
         self._members, self._may_change = members.Members(instances), False
         self._caller: Any = functools.partial(members.call_with_members, function, instances)
@@ -137,7 +140,7 @@ class Capturer:
         self._last = None, Captured(None, None)
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
-        name = getattr(function, "__qualname__", type(function).__qualname__)
+        name = _name_of(function)
         self._edits = changes()
         packed, parts, instances = serialization.pack_split(function, name)
         code = self._code_of(parts, name) if parts or edited_modules() else None
@@ -149,6 +152,7 @@ class Capturer:
         captured = self._last_caller if is_caller else self._last[1]
         if captured.code is not pickled or not isinstance(captured.rest, Pickled) or captured.rest.data != rest.data:
             captured = Captured(pickled, rest)
+            captured.name = name
             captured.variables = None if code is None else code.captured_globals
         if is_caller:
             self._last_caller = captured
@@ -168,8 +172,16 @@ class Capturer:
             if len(self._codes) >= CODES_MAX or any(map(_is_local, code.parts)):
                 self._codes.pop(other, None)
         code = self._codes[key] = _Code(parts, captured_globals, Captured(pickled, None))
-        code.alone.variables = captured_globals
+        code.alone.variables, code.alone.name = captured_globals, _name_of(parts[0]) if parts else name
         return code
+
+
+def _name_of(function: Any) -> str:
+    """Return the name of the function that a callable calls in the end, also through zmesh's own wrappers."""
+    while type(function) is functools.partial:
+        is_wrapper = is_zmesh_module(str(getattr(function.func, "__module__", "")))
+        function = next(filter(callable, function.args), function.func) if is_wrapper else function.func
+    return str(getattr(function, "__qualname__", type(function).__qualname__))
 
 
 def _is_local(part: Any) -> bool:

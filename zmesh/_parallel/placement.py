@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from zmesh._api import internal
-from zmesh._core.output.lines import POOL_WORKER
+from zmesh._core.output.lines import POOL_CALL
 from zmesh._options.actors import as_task
 from zmesh._parallel.parallel_map import needs_of
 from zmesh._parallel.worker import Worker
@@ -79,7 +79,7 @@ class Placement:
         if node not in self._classes:
             self._classes[node] = self._classes[""].options(scheduling_strategy=_PreferredNode(node))
         cls = self._classes[node]
-        cls._description = replace(cls._description, name=POOL_WORKER)
+        cls._description = replace(cls._description, name=f"{POOL_CALL}Worker")
         worker = cls.remote(*arguments())
         return worker
 

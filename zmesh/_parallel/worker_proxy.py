@@ -9,6 +9,7 @@ from typing import Any
 from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST
 from zmesh._api.functions import get
 from zmesh._api.internal import node_of_actor
+from zmesh._core.output.lines import POOL_CALL
 from zmesh._parallel.callables import Captured, Pickled
 from zmesh._parallel.chunks import AnyFuture
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -69,6 +70,8 @@ class WorkerProxy:
         self.is_running = False  # whether it has been given calls that have not finished
         self._call: Callable[..., ObjectRef[Any]]  # of the actor
         self._call_with: Callable[..., ObjectRef[Any]]
+        self._call_each: Callable[..., list[ObjectRef[Any]]]
+        self._name = ""  # under which these three appear in monitoring
         self._number = 0
         self._created_s = monotonic()
         self._function: Captured | None = None  # the callable that the worker has cached
@@ -92,7 +95,6 @@ class WorkerProxy:
             self._record = getattr(self._actor._entry, "actor", None)
             if self._record is not None:
                 self._record.is_pooled = True
-            self._call, self._call_with = self._actor.call.remote, self._actor.call_with.remote
         if self._killed:
             kill(self._actor)
         function = call.function
@@ -103,6 +105,11 @@ class WorkerProxy:
         if function.error is not None:
             raise function.error
         self._function, self._has_function = None, False
+        if function.name != self._name:
+            self._name, name = function.name, POOL_CALL + function.name
+            call_method = self._actor.call.options(name=name)
+            self._call, self._call_each = call_method.remote, call_method.remote_each
+            self._call_with = self._actor.call_with.options(name=name).remote
         self._number += 1
         if function.code is not self._code:
             self._code = None
@@ -139,7 +146,7 @@ class WorkerProxy:
         if self._killed or any(call.function is not known or call.kwargs for call in calls):
             return []
         try:
-            refs: list[ObjectRef[Any]] = self._actor.call.remote_each([(self._number, *call.args) for call in calls])
+            refs = self._call_each([(self._number, *call.args) for call in calls])
         except Exception:  # sending the calls one by one identifies the one at fault
             return []
         return refs

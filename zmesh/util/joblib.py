@@ -130,7 +130,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         ]
         total, sent = getattr(self.parallel, "n_tasks", None), getattr(self.parallel, "n_dispatched_tasks", 0)
         self._workers._held_back = None if total is None else max(0, total - sent) // max(1, len(func.items))
-        future = self._workers.submit(_run, ByReference(func))
+        future = self._workers.submit(joblib_batch, ByReference(func))
         if callback is not None:
             future.add_done_callback(callback)
         return future
@@ -195,7 +195,7 @@ def _size(value: Any) -> int:
     return max(sys.getsizeof(value), *(getattr(buffer, "nbytes", 0) for buffer in (value, data)))
 
 
-def _run(batch: Any) -> tuple[Any, float]:
+def joblib_batch(batch: Any) -> tuple[Any, float]:
     """Run a batch in a worker. Return the results, and the seconds that it took."""
     started_s = monotonic()
     register()  # its calls may name the backend, too

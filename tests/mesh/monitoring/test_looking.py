@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import functools
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh._system import IS_LINUX
+from zmesh.util.multiprocessing import Pool
 from zmesh.watch.watch import Watch
 
 
@@ -197,3 +199,18 @@ def test_a_task_that_waits_in_its_main_thread_has_no_samples(watch):
     frames = watch.profile(seconds=0.5)["shared"]["frames"]
     zmesh.cancel(ref, force=True)
     assert frames == [] or not IS_LINUX
+
+
+def test_the_calls_of_a_pool_have_the_name_of_its_function(watch):
+    def invert(number):
+        return 1 / number
+
+    def failed():
+        return {row["function"] for row in watch.tasks()["rows"] if row["error_type"] == "ZeroDivisionError"}
+
+    with Pool(1) as pool:
+        for call in pool.map, lambda *args: list(pool.imap(*args, chunksize=2)), lambda f, items: pool.apply(f, [0]):
+            with pytest.raises(ZeroDivisionError):
+                call(functools.partial(invert), [0] * 50)
+        until(failed)
+    assert failed() == {f"pool:{invert.__qualname__}"}

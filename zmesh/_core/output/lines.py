@@ -10,7 +10,7 @@ LINE_BYTES_MAX = 1024 * 1024  # a longer line is cut into pieces of this size
 TAIL_BYTES_MAX = 4 * 1024
 
 # The standard output of functions whose names begin like this is shown unchanged, as with the original libraries.
-POOL_WORKER, DASK_TASK = UNPREFIXED = "pool:Worker", "dask:"
+POOL_CALL, DASK_TASK = UNPREFIXED = "pool:", "dask:"
 
 # A marker whose second name starts with this carries a piece of a log record. It is also the function of that Text.
 RECORD = "\x01record"
