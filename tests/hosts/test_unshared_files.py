@@ -266,11 +266,13 @@ for address in None, ("127.0.0.1", 0):
     with multiprocessing.managers.SyncManager(address) as manager:
         queue = manager.Queue()
         there = {"num_cpus": 0.1}  # or a worker may start on the program's own node
-        with Pool(1, options=there) as plain, Pool(1, id, (queue,), options=there) as initialized:
-            found.append(text_of(lambda: plain.map(id, [queue])))
-            found.append(text_of(lambda: initialized.map(id, [1])))
+        with Pool(1, options=there) as plain:
+            found.append(text_of(lambda: plain.map_async(id, [queue])))
+            found.append(text_of(lambda: plain.apply_async(lambda: queue.put(1))))
+            found.append(text_of(lambda: Pool(1, id, (queue,), options=there)))
             found.append(text_of(lambda: zmesh.get(zmesh.remote(lambda: queue.put(1)).remote())))
 print(json.dumps(found))
 """)
     for text in found:
-        assert "a Manager() serves only its own host. Use zmesh.util.queue.Queue" in text
+        assert "serves only its own host" in text
+        assert "zmesh.util.multiprocessing" in text

@@ -28,7 +28,7 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._api.failing_hosts import HostHealth
 from zmesh._base.validation import INT32_MAX, as_integer
-from zmesh._parallel import memmaps
+from zmesh._parallel import local_proxies, memmaps
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
@@ -116,6 +116,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         vars(self).update(_mp_context=mp_context or multiprocessing.get_context())  # at import it would fix the method
         # An initializer may take one of `max_workers` things from a queue, so it runs again only if that is expected.
         self._replaces_leaking = initializer is None or max_tasks_per_child is not None
+        local_proxies.check(initializer, initargs)
         self._destination = by_value.Pool()
         with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
@@ -158,6 +159,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             RuntimeError: The executor has been shut down, or the program is exiting.
             BrokenProcessPool: The initializer failed.
         """
+        local_proxies.check(args, kwargs)
         future = Future()
         future.refusals = self._refusals
         self._add(Call(*self._capture(fn).for_arguments(args, kwargs), future))
@@ -180,6 +182,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return results
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
+        if not isinstance(function, Captured):
+            local_proxies.check(function)
         self._initial.record()
         self._placement.prepare_for(function, self._initializer)
         return self._capturer.capture(function)
@@ -293,6 +297,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         completions: SimpleQueue[None] = SimpleQueue()
         captured = self._capture(function).for_inputs(*inputs)
         for args in items:
+            local_proxies.check(args)
             item: ItemFuture[R] = ItemFuture(completions)
             self._add(Call(*captured.for_arguments(args, _NO_KEYWORDS), item))
             yield item

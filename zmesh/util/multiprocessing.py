@@ -1,415 +1,129 @@
-"""`Pool`: the interface of `multiprocessing.Pool`, with workers in the mesh.
+"""A substitute for the module `multiprocessing`, whose processes run on all hosts of the mesh."""
 
-`Pool` and `AsyncResult` inherit from the standard classes only because libraries test for those. They replace all their
-public methods, and do not call their `__init__`.
-"""
-
-import builtins
-import itertools
-import queue
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import CancelledError, Future
-from functools import cached_property, partial
-from multiprocessing import TimeoutError as PoolTimeoutError
-from multiprocessing import pool as standard
+import multiprocessing as standard
+import types
+from functools import partial
+from multiprocessing import (
+    ProcessError,
+    TimeoutError,  # noqa: A004
+    current_process,
+    freeze_support,
+    get_all_start_methods,
+    get_logger,
+    get_start_method,
+    log_to_stderr,
+    set_start_method,
+)
 from typing import Any
 
-from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh._base.validation import INT32_MAX, as_integer
-from zmesh._parallel.chunks import call_each, chunks_of
-from zmesh._parallel.executor import Executor
-from zmesh._parallel.latch import Latch
-from zmesh._parallel.slices import sliced
-from zmesh._parallel.stub import SentAsStub
-
-__all__ = ["AsyncResult", "IMapIterator", "Pool"]
-
-TimeoutError = PoolTimeoutError  # noqa: A001  # scripts import it with Pool
-
-IN_FLIGHT_MAX = 4096  # maximum number of unfinished calls of one `imap`
-
-
-class AsyncResult(standard.AsyncResult[Any]):
-    """The result of an asynchronous Pool call. Thread-safe.
-
-    Args:
-        futures: The futures of the call's chunks.
-        joined: Combines the results of the chunks into the final result.
-        callback: Called with the result before `get` returns it.
-        error_callback: Called with the exception before `get` raises it.
-    """
-
-    def __init__(
-        self,
-        futures: "list[Future[Any]]",
-        joined: Callable[[list[Any]], Any],
-        callback: Callable[[Any], object] | None,
-        error_callback: Callable[[BaseException], object] | None,
-    ) -> None:
-        self._joined = joined
-        self._callbacks = callback, error_callback
-        self._futures = futures
-        self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
-        self._lock = threading.Lock()
-        self._done = Latch()
-        self._value: Any = None
-        self._error: BaseException | None = None
-        if not futures:
-            self._finish()
-        for future in futures:
-            future.add_done_callback(self._on_part_done)
-
-    def _on_part_done(self, _: "Future[Any]") -> None:
-        with self._lock:
-            self._number_left -= 1
-            if self._number_left:
-                return
-        self._finish()
-
-    def _finish(self) -> None:
-        callback, error_callback = self._callbacks
-        try:
-            # An error that has been raised counts as seen by the program; see _parallel/refusals.py.
-            errors = (Future.exception(future) for future in self._futures if error_callback is None)
-            self._error = next((error for error in errors if error is not None), None)
-            if self._error is None:
-                self._value = self._joined([future.result() for future in self._futures])
-        except (Exception, CancelledError, SystemExit) as error:
-            self._error = error
-        self._futures = []
-        try:
-            if self._error is not None and error_callback is not None:
-                error_callback(self._error)
-            elif self._error is None and callback is not None:
-                callback(self._value)
-        finally:
-            self._done.set()
-
-    def get(self, timeout: float | None = None) -> Any:
-        """Wait for the result and return it, or raise the call's exception.
-
-        Raises:
-            multiprocessing.TimeoutError: The result was not ready within `timeout` seconds.
-        """
-        if not self._done.wait(timeout):
-            raise PoolTimeoutError
-        if self._error is not None:
-            raise self._error
-        return self._value
-
-    def wait(self, timeout: float | None = None) -> None:
-        """Wait for the result, for up to `timeout` seconds."""
-        self._done.wait(timeout)
-
-    def ready(self) -> bool:
-        """Return whether the call has finished."""
-        return self._done.is_set()
-
-    def successful(self) -> bool:
-        """Return whether the call finished without raising an exception.
-
-        Raises:
-            ValueError: The call has not finished.
-        """
-        if not self._done.is_set():
-            raise ValueError(f"{self!r} not ready")
-        return self._error is None
-
-
-class IMapIterator:
-    """An iterator over the results of `imap` or `imap_unordered`."""
-
-    def __init__(self) -> None:
-        # Futures in the order in which `next` returns their results, and None behind the last.
-        self._futures: queue.SimpleQueue[Future[Any] | None] = queue.SimpleQueue()
-        self._head: Future[Any] | None = None  # it was not ready at a timeout
-
-    def __iter__(self) -> "IMapIterator":
-        return self
-
-    def next(self, timeout: float | None = None) -> Any:
-        """Return the next result, or raise the exception of its call.
-
-        Raises:
-            multiprocessing.TimeoutError: No result was ready within `timeout` seconds. A later call may return it.
-        """
-        try:
-            if self._head is None:
-                self._head = self._futures.get(timeout=timeout)
-            if self._head is None:
-                self._futures.put(None)
-                raise StopIteration
-            if not self._head.done() and timeout is not None:
-                self._head.exception(timeout)
-        except (queue.Empty, builtins.TimeoutError):
-            raise PoolTimeoutError from None
-        future, self._head = self._head, None
-        try:
-            return future.result()
-        except StopIteration as error:  # it would end the caller's loop, and drop the remaining results
-            raise RuntimeError("the function raised StopIteration") from error
-
-    def __next__(self) -> Any:
-        return self.next()
-
-
-class _Feeder:
-    """Reads the input of an `imap` and submits its calls, in a background thread."""
-
-    def __init__(self, submit: Callable[[Any], "Future[Any]"], items: Iterable[Any], *, ordered: bool) -> None:
-        self.results = IMapIterator()
-        self._put = self.results._futures.put
-        self._submit = submit
-        self._items = items
-        self._ordered = ordered
-        self._slots = threading.Semaphore(IN_FLIGHT_MAX)
-        self._unfinished = 1  # calls that have not ended, and this thread
-        self._lock = threading.Lock()
-        self.stopped = False
-        self.thread = threading.Thread(target=self._run, name="zmesh-pool", daemon=True)
-        self.thread.start()
-
-    def _run(self) -> None:
-        try:
-            for item in self._items:
-                self._slots.acquire()
-                if self.stopped or not threading.main_thread().is_alive():  # the program ends
-                    break
-                future = self._submit(item)
-                self._add_unfinished(1)
-                if self._ordered:
-                    self._put(future)
-                future.add_done_callback(self._on_done)
-        except Exception as error:  # of the input, or the pool was terminated
-            failed: Future[Any] = Future()
-            failed.set_exception(error)
-            self._put(failed)
-        self._add_unfinished(-1)
-
-    def _on_done(self, future: "Future[Any]") -> None:
-        if not self._ordered:
-            self._put(future)
-        self._slots.release()
-        self._add_unfinished(-1)
-
-    def _add_unfinished(self, by: int) -> None:
-        with self._lock:
-            self._unfinished += by
-            if not self._unfinished:
-                self._put(None)
-
-
-class _RemoteWorker:
-    """An item of `Pool._pool`. It has no `pid`, which would name an unrelated process on this host."""
-
-
-class Pool(SentAsStub, standard.Pool):
-    """A replacement for `multiprocessing.Pool` whose worker processes run on all hosts of the mesh. Thread-safe.
-
-    If a worker dies, its calls raise BrokenProcessPool instead of hanging, and the worker is replaced.
-
-    Args:
-        processes: Maximum number of workers. Default: the number of CPUs in the mesh.
-        initializer: Called as `initializer(*initargs)` when a worker starts.
-        initargs: The arguments for `initializer`.
-        maxtasksperchild: Number of calls after which a worker is replaced. Default: no limit.
-        context: As `mp_context` of `zmesh.Executor`.
-        options: Actor options for the workers, as for `zmesh.Executor`.
-
-    Example:
-        >>> from zmesh.util.multiprocessing import Pool
-        >>> with Pool(2) as pool:
-        ...     pool.map(abs, [-1, -2])
-        [1, 2]
-    """
-
-    def __init__(
-        self,
-        processes: int | None = None,
-        initializer: Callable[..., object] | None = None,
-        initargs: Iterable[Any] = (),
-        maxtasksperchild: int | None = None,
-        context: object = None,
-        *,
-        options: Mapping[str, Any] | None = None,
-    ) -> None:
-        if processes is not None and processes < 1:
-            raise ValueError("Number of processes must be at least 1")
-        self._executor = Executor(
-            processes,
-            mp_context=context,
-            initializer=initializer,
-            initargs=tuple(initargs),
-            max_tasks_per_child=maxtasksperchild,
-            options=options,
-        )
-        self._executor._initial.record()
-        self._executor._exits.delays_exit = False  # the standard library terminates a Pool at exit
-        self._feeders: list[_Feeder] = []
-        self._state = standard.RUN
-
-    # Libraries find the number of workers under these names. A program may assign them, and a subclass replace them.
-
-    @cached_property
-    def size(self) -> int:
-        """The maximum number of workers."""
-        return self._executor._max_workers
-
-    @cached_property
-    def _processes(self) -> int:
-        return self._executor._max_workers
-
-    @cached_property
-    def _pool(self) -> list[_RemoteWorker]:
-        return [_RemoteWorker() for _ in range(self._executor._max_workers)]
-
-    def __del__(self) -> None:
-        """Do not warn about an open pool: its workers exit after its last call."""
-
-    def __enter__(self) -> "Pool":
-        self._check_running()
-        return self
-
-    def _check_running(self) -> None:
-        if self._state != standard.RUN:
-            raise ValueError("Pool not running")
-
-    # One call.
-
-    def apply(self, func: Callable[..., Any], args: Iterable[Any] = (), kwds: Mapping[str, Any] | None = None) -> Any:
-        """Call `func(*args, **kwds)` in a worker and return the result."""
-        return self.apply_async(func, args, kwds).get()
-
-    def apply_async(
-        self,
-        func: Callable[..., Any],
-        args: Iterable[Any] = (),
-        kwds: Mapping[str, Any] | None = None,
-        callback: Callable[[Any], object] | None = None,
-        error_callback: Callable[[BaseException], object] | None = None,
-    ) -> AsyncResult:
-        """Like `apply`, but return an AsyncResult without blocking."""
-        self._check_running()
-        if internal.has_ray_semantics():  # Ray pickles the arguments now, and the standard library later
-            args, kwds = api.get(api.put((tuple(args), kwds)))
-        future = self._executor.submit(func, *args, **(kwds or {}))
-        return AsyncResult([future], lambda values: values[0], callback, error_callback)
-
-    # Many calls.
-
-    def map(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
-        """Return `func(item)` for each item, in order. By default, the size of chunks follows the items' run time."""
-        return self.map_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
-
-    def starmap(
-        self, func: Callable[..., Any], iterable: Iterable[Iterable[Any]], chunksize: int | None = None
-    ) -> list[Any]:
-        """Return `func(*item)` for each item, in order."""
-        return self.starmap_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
-
-    def map_async(  # type: ignore[override]
-        self,
-        func: Callable[[Any], Any],
-        iterable: Iterable[Any],
-        chunksize: int | None = None,
-        callback: Callable[[Any], object] | None = None,
-        error_callback: Callable[[BaseException], object] | None = None,
-    ) -> AsyncResult:
-        """Like `map`, but return an AsyncResult without blocking."""
-        return self._map_async(func, iterable, chunksize, callback, error_callback, is_star=False)
-
-    def starmap_async(
-        self,
-        func: Callable[..., Any],
-        iterable: Iterable[Iterable[Any]],
-        chunksize: int | None = None,
-        callback: Callable[[Any], object] | None = None,
-        error_callback: Callable[[BaseException], object] | None = None,
-    ) -> AsyncResult:
-        """Like `starmap`, but return an AsyncResult without blocking."""
-        return self._map_async(func, iterable, chunksize, callback, error_callback, is_star=True)
-
-    def _map_async(
-        self,
-        func: Callable[..., Any],
-        iterable: Iterable[Any],
-        chunksize: int | None,
-        callback: Callable[[Any], object] | None,
-        error_callback: Callable[[BaseException], object] | None,
-        *,
-        is_star: bool,
-    ) -> AsyncResult:
-        self._check_running()
-        items, executor = list(iterable), self._executor
-        size = chunksize or -(-len(items) // (4 * executor._workers_expected())) or 1
-        may_slice = not chunksize and size > 1 and executor._max_tasks_per_child is None  # that limit counts chunks
-        captured: Any = executor._capture(sliced(func, is_star=is_star)) if may_slice else None
-        if may_slice and not captured.has_members_in(items):  # each chunk needs its own copy of those
-            futures = executor._submit_sliced(captured, chunks_of(items, size))
-        else:
-            captured = executor._capture(partial(call_each if is_star else _each, func))
-            futures = [executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
-        result = AsyncResult(futures, _chained, callback, error_callback)
-        result._chunksize = size
-        return result
-
-    def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
-        """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
-        return self._imap(func, iterable, chunksize, ordered=True)
-
-    def imap_unordered(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
-        """Like `imap`, but yield results in the order in which the calls finish."""
-        return self._imap(func, iterable, chunksize, ordered=False)
-
-    def _imap(
-        self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int, *, ordered: bool
-    ) -> Iterator[Any]:
-        self._check_running()
-        chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
-        captured: Any = self._executor._capture(func if chunksize == 1 else partial(_each, func)).for_inputs(iterable)
-        items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
-        feeder = _Feeder(partial(self._executor.submit, captured), items, ordered=ordered)
-        self._feeders = [other for other in self._feeders if other.thread.is_alive()] + [feeder]
-        return feeder.results if chunksize == 1 else (result for chunk in feeder.results for result in chunk)
-
-    # Shutdown.
-
-    def close(self) -> None:
-        """Stop accepting calls."""
-        if self._state == standard.RUN:
-            self._state = standard.CLOSE
-
-    def terminate(self) -> None:
-        """Kill the workers immediately, along with their running calls, and cancel all other calls."""
-        self._state = standard.TERMINATE
-        for feeder in self._feeders:
-            feeder.stopped = True
-        self._executor.kill_workers()
-
-    def join(self) -> None:
-        """Wait until all calls have finished and the workers have exited. Call `close` or `terminate` first.
-
-        If the mesh could not run calls, and the program has seen none of their errors, this raises the first.
-        """
-        if self._state == standard.RUN:
-            raise ValueError("Pool is still running")
-        for feeder in self._feeders:
-            feeder.thread.join()
-        self._executor.shutdown()
-        self._executor._refusals.check()
-
-    def __exit__(self, *exc: object) -> None:
-        """Call `terminate`, and then raise as `join` does."""
-        self.terminate()
-        if not any(exc[:1]):
-            self._executor._refusals.check()
-
-
-def _chained(chunks: list[list[Any]]) -> list[Any]:
-    return list(itertools.chain.from_iterable(chunks))
-
-
-def _each(function: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
-    return [function(item) for item in items]
+from zmesh._parallel.managers import LastingManager, Manager
+from zmesh._parallel.pool import AsyncResult, IMapIterator, Pool
+from zmesh._parallel.process import Process, active_children
+from zmesh._parallel.shared_objects import NO_MEMORY, Queue, Shared, SharedArray
+
+__all__ = [
+    "Array",
+    "AsyncResult",
+    "Barrier",
+    "BoundedSemaphore",
+    "Condition",
+    "Event",
+    "IMapIterator",
+    "JoinableQueue",
+    "Lock",
+    "Manager",
+    "Pool",
+    "Process",
+    "Queue",
+    "RLock",
+    "Semaphore",
+    "SimpleQueue",
+    "Value",
+    "active_children",
+    "cpu_count",
+    "get_context",
+]
+_STANDARD = (
+    *(ProcessError, TimeoutError, current_process, freeze_support, get_all_start_methods),
+    *(get_logger, get_start_method, log_to_stderr, set_start_method),
+)
+_ABSENT = {
+    **dict.fromkeys(("RawArray", "RawValue", "sharedctypes"), NO_MEMORY),
+    **dict.fromkeys(("Pipe", "connection"), "a pipe connects the processes of one host. Use a Queue"),
+}
+
+JoinableQueue = SimpleQueue = Queue
+
+
+def cpu_count() -> int:
+    """Return the number of CPUs in the mesh."""
+    return max(1, int(sum(internal.node_cpus().values())) + internal.planned_pool_cpus())
+
+
+def Lock() -> Any:
+    """Return a lock that works on all hosts."""
+    return LastingManager().Lock()
+
+
+def RLock() -> Any:
+    """Return a reentrant lock that works on all hosts."""
+    return LastingManager().RLock()
+
+
+def Semaphore(value: int = 1) -> Any:
+    """Return a semaphore that works on all hosts."""
+    return LastingManager().Semaphore(value)
+
+
+def BoundedSemaphore(value: int = 1) -> Any:
+    """Return a bounded semaphore that works on all hosts."""
+    return LastingManager().BoundedSemaphore(value)
+
+
+def Condition(lock: Any = None) -> Any:
+    """Return a condition that works on all hosts."""
+    return LastingManager().Condition(lock)
+
+
+def Event() -> Any:
+    """Return an event that works on all hosts."""
+    return LastingManager().Event()
+
+
+def Barrier(parties: int, action: Any = None, timeout: float | None = None) -> Any:
+    """Return a barrier that works on all hosts. `action` runs in the actor that holds it."""
+    return LastingManager().Barrier(parties, action, timeout)
+
+
+def Value(typecode_or_type: Any, *args: Any, lock: Any = True) -> Any:
+    """Return a ctypes value that processes on all hosts can read and assign."""
+    return Shared(typecode_or_type, None, args, lock)
+
+
+def Array(typecode_or_type: Any, size_or_initializer: Any, *, lock: Any = True) -> Any:
+    """Return a ctypes array whose items processes on all hosts can read and assign."""
+    if isinstance(size_or_initializer, int):
+        return SharedArray(typecode_or_type, size_or_initializer, (), lock)
+    return SharedArray(typecode_or_type, len(size_or_initializer), tuple(size_or_initializer), lock)
+
+
+def get_context(method: str | None = None) -> Any:
+    """Return an object with the names of this module. With "spawn" or "forkserver", its processes inherit nothing."""
+    context = standard.get_context(method or "fork")
+    names = {name: globals()[name] for name in __all__} | {value.__name__: value for value in _STANDARD}
+    names["Pool"] = partial(Pool, context=context)
+    names["Process"] = Process if context.get_start_method() == "fork" else SpawnProcess
+    return types.SimpleNamespace(**names | {"get_start_method": context.get_start_method})
+
+
+class SpawnProcess(Process):
+    """A process that inherits no variables of modules."""
+
+    _context = standard.get_context("spawn")
+
+
+def __getattr__(name: str) -> Any:
+    reason = f": {_ABSENT[name]}" if name in _ABSENT else ""
+    error = ImportError if reason else AttributeError  # `from ... import` would drop the text of an AttributeError
+    raise error(f"{__name__} has no {name}{reason}")

@@ -69,4 +69,4 @@ def test_a_writable_memmap_is_refused(run):
 def test_a_manager_on_another_host_is_explained(run):
     done = run("pipefunc_manager", "mesh")
     assert done.returncode == 1
-    assert "a Manager() serves only its own host" in done.stderr
+    assert "serves only its own host" in done.stderr

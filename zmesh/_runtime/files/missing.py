@@ -11,11 +11,11 @@ from zmesh.exceptions import TaskError
 _BEGINNING = "The task ran on the host "
 _AUTHENTICATION = (
     "zmesh: tasks and actors do not get the key of the program's multiprocessing.Manager(); the workers of "
-    "zmesh.Executor and Pool do. Use one of those, zmesh.util.queue.Queue, or an actor"
+    "zmesh.Executor and Pool do. Use the Manager of zmesh.util.multiprocessing"
 )
 _MANAGER = (
     "It cannot connect to the multiprocessing manager behind a proxy: a Manager() serves only its own host. Use "
-    "zmesh.util.queue.Queue, or keep the shared state in an actor"
+    "the Manager of zmesh.util.multiprocessing"
 )
 
 is_elsewhere = False  # whether this process works for a program on another host

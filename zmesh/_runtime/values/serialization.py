@@ -243,7 +243,7 @@ def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
         reason += ". Such an object cannot leave its process: create it inside the task, or keep it in an actor"
         reason += ". If it belongs to a class of the script, move that class into a module"
     elif "through inheritance" in reason:  # a lock or queue of multiprocessing
-        reason += ". Use one from multiprocessing.Manager()"
+        reason += ". Use the one of zmesh.util.multiprocessing"
     return SerializationError(f"{path}: {reason}", path)
 
 

@@ -1,0 +1,104 @@
+"""Programs with a Manager, a Process and their queues and locks print what they do with the standard library."""
+
+import subprocess
+import sys
+
+import pytest
+
+PROGRAMS = {
+    "progress": """
+        def work(progress, n):
+            progress.put(n)
+            return n
+        progress = mp.Manager().Queue()
+        with mp.Pool(2) as pool:
+            results = pool.starmap_async(work, [(progress, n) for n in range(4)])
+            print(sorted(progress.get() for _ in range(4)), results.get())
+    """,
+    "counter": """
+        count, totals, names = mp.Value("i"), mp.Array("f", 2), mp.Manager().dict()
+        def add(index):
+            for _ in range(10):
+                with count.get_lock():
+                    count.value += 1
+            totals[index] = 0.1
+            names[index] = mp.current_process().name
+        workers = [mp.Process(target=add, args=[index], name=f"w{index}") for index in range(2)]
+        [worker.start() for worker in workers], [worker.join() for worker in workers]
+        print(count.value, list(totals), sorted(names.items()), [worker.exitcode for worker in workers])
+    """,
+    "exits": """
+        class Exiting(mp.Process):
+            def run(self):
+                self.end(3)
+        for end in sys.exit, os._exit, lambda _: os.kill(os.getpid(), 9), lambda _: time.sleep(1000):
+            process = Exiting()
+            process.end = end
+            process.start()
+            if end is sys.exit or end is os._exit or "kill" in end.__code__.co_names:
+                process.join()
+            process.terminate(), process.join()
+            print(process.exitcode, process.is_alive())
+    """,
+    "daemons": """
+        def consume(items):
+            while True:
+                items.get(), items.task_done()
+        items = mp.JoinableQueue()
+        mp.Process(target=consume, args=[items], daemon=True).start()
+        items.put(1), items.join()
+        mp.Process(target=lambda: (time.sleep(0.5), open("late", "w").close())).start()
+        atexit.register(lambda: print("ended"))
+    """,
+    "shutdown": """
+        with mp.Manager() as manager:
+            rows = manager.list([manager.dict(a=1)])
+            rows[0]["b"] = 2
+            print([dict(row) for row in rows], 1 in manager.list([1]), str(manager.list([2])))
+        try:
+            len(rows)
+        except OSError:
+            print("closed")
+    """,
+}
+
+
+def run(directory, module, program):
+    directory.mkdir()
+    (directory / "main.py").write_text(f"import atexit, os, sys, time, {module} as mp\nif True:{program}")
+    done = subprocess.run([sys.executable, "main.py"], cwd=directory, capture_output=True, text=True, timeout=200)
+    return done.returncode, done.stdout, done.stderr, (directory / "late").exists()
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_behaves_as_with_the_standard_library(tmp_path, name):
+    expected = run(tmp_path / "standard", "multiprocessing", PROGRAMS[name])
+    assert expected[0] == 0
+    assert run(tmp_path / "zmesh", "zmesh.util.multiprocessing", PROGRAMS[name]) == expected
+
+
+def test_proxies_work_in_the_standard_librarys_own_children(tmp_path):
+    program = """
+        import multiprocessing
+        if __name__ == "__main__":
+            seen = mp.Manager().list()
+            for method in "fork", "spawn":
+                child = multiprocessing.get_context(method).Process(target=seen.append, args=[method])
+                child.start(), child.join()
+            print(list(seen))
+    """
+    assert run(tmp_path / "zmesh", "zmesh.util.multiprocessing", program)[:2] == (0, "['fork', 'spawn']\n")
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ("from zmesh.util.multiprocessing import Pipe", "Use a Queue"),
+        ("mp.RawArray('i', 1)", "hosts share no memory"),
+        ("mp.Array('i', 1).get_obj()", "hosts share no memory"),
+        ("import threading; mp.Process(target=print, args=[threading.Lock()]).start()", "SerializationError"),
+    ],
+)
+def test_what_cannot_work_raises_at_once(tmp_path, line, reason):
+    code, _, errors, _ = run(tmp_path / "zmesh", "zmesh.util.multiprocessing", f" {line}")
+    assert (code, reason in errors) == (1, True), errors
