@@ -22,8 +22,8 @@ _OF_DETACHED = (
     "working_dir, which is writable, or use a directory or storage of the host"
 )
 _OF_HOST = (
-    "This host has only a read-only snapshot of the program's files, because {problem}. Give it /dev/fuse, pass and "
-    'return the data, or use runtime_env={{"working_dir": "."}} as scratch space'
+    "This host has only a read-only snapshot of the program's files, because {problem}. Give it /dev/fuse, or read by "
+    'relative paths and return the results. For scratch files, which stay there, use runtime_env={{"working_dir": "."}}'
 )
 _OF_DIRECTORY = "The program's working directory, {cwd}, is not shared. Start the program in a directory of its own"
 
