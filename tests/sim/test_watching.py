@@ -11,7 +11,7 @@ from zmesh._core.monitoring import client_reports
 from zmesh._core.records import Inputs
 from zmesh._wire.codec import decode, encode
 from zmesh._wire.ids import node_peer, object_id
-from zmesh._wire.messages.monitoring import Query, QueryReply
+from zmesh._wire.messages.monitoring import Keep, Query, QueryReply
 
 DAY_S = 86_400.0
 
@@ -21,9 +21,12 @@ class Watched(Simulation):
 
     def __init__(self, seed: int) -> None:
         self.seen: list[QueryReply] = []
+        self.kept: list[Any] = []  # the rows that programs have given their nodes
         super().__init__(seed, hosts=2, cpus=1)
 
     def _send(self, process: Process, to: bytes, message: Any) -> None:
+        if isinstance(message, Keep):
+            self.kept += decode(encode(message)).rows
         if isinstance(message, QueryReply):
             self.seen.append(decode(encode(message)))
         else:
@@ -144,8 +147,7 @@ def test_actors_and_their_calls_are_listed_with_their_state(sim: Watched) -> Non
     sim.run(sim.now + 2.0)
     assert actor_states[alive.actor.oid] == "ALIVE"
     assert {row[1]: row[5] for row in sim.look(driver, "actor").rows}[alive.actor.oid] == "DEAD"
-    failed = sim.look(driver, "failure", "task").rows
-    assert {row[0] for row in failed if "ActorDiedError" in row} == {"failure", "failed"}
+    assert sum("ActorDiedError" in row for row in sim.kept) == 3
 
 
 def test_process_without_monitoring_callbacks_returns_an_empty_query_result(sim: Watched) -> None:
