@@ -16,7 +16,7 @@ from zmesh import _system
 from zmesh.exceptions import ConfigError, MeshError, NodeDiedError
 
 from .formatting import ago, plain, size, table
-from .options import JSON, NODE, Duration
+from .options import JSON, NODE, Duration, Size
 
 if TYPE_CHECKING:
     from zmesh._jobs.client import Jobs
@@ -44,6 +44,14 @@ _SUBMIT_OPTIONS = (
         metavar="N",
         help="Number of CPUs to reserve for the job.",
     ),
+    click.option(
+        "--num-gpus",
+        type=click.FloatRange(min=0),
+        default=0.0,
+        metavar="N",
+        help="Number of GPUs to reserve for the job, which then sees only those.",
+    ),
+    click.option("--memory", type=Size(), metavar="SIZE", help="Memory to reserve for the job, e.g. 8G."),
     click.option(
         "--working-dir",
         metavar="DIR",
@@ -83,9 +91,12 @@ def _jobs(name: str) -> "Jobs":
     return Jobs()
 
 
-def _submit(jobs: "Jobs", job_name: str, words: tuple[str, ...], **options: Any) -> str:
+def _submit(
+    jobs: "Jobs", job_name: str, words: tuple[str, ...], num_gpus: float, memory: int | None, **options: Any
+) -> str:
     command = words[0] if len(words) == 1 else shlex.join(words)
-    return jobs.submit(command, name=job_name, progress=_progress, **options)
+    resources = {"GPU": num_gpus, "memory": memory or 0}
+    return jobs.submit(command, name=job_name, resources=resources, progress=_progress, **options)
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Mapping
 
 from zmesh.exceptions import ConfigError
 
@@ -32,6 +33,23 @@ def cpus_per_job(slots: int, cpus: float) -> float:
     """Return the number of CPUs that each job reserves when `slots` jobs run concurrently."""
     # Round down to 0.0001 CPU, the scheduler's resolution. Rounding up would leave too little CPU for the last job.
     return min(1.0, cpus) if slots <= cpus else int(cpus / slots * 10_000) / 10_000
+
+
+def parse_needs(num_cpus: str | None, num_gpus: str | None, memory: str | None) -> dict[str, float]:
+    """Return what the flags reserve for each job, by the names of a node's resources."""
+    needs: dict[str, float] = {"memory": parse_bytes(memory)} if memory is not None else {}
+    for name, flag, text in ("CPU", "--num-cpus", num_cpus), ("GPU", "--num-gpus", num_gpus):
+        if text is not None and not re.fullmatch(r"\d+\.?\d*|\.\d+", text):
+            raise ConfigError(f"{flag} must be a number, such as 2 or 0.5; got {text}")
+        if text is not None:
+            needs[name] = float(text)
+    return needs
+
+
+def jobs_that_fit(needs: Mapping[str, float], totals: Mapping[str, float]) -> int:
+    """Return how many jobs a node can run at once. A job that reserves nothing counts as one CPU."""
+    amounts = {name: amount for name, amount in {"CPU": 1.0, **needs}.items() if amount} or {"CPU": 1.0}
+    return min(int(totals.get(name, 0) / amount + 1e-9) for name, amount in amounts.items())
 
 
 def parse_load(text: str) -> float:

@@ -162,6 +162,14 @@ class Settings:
         help="Number of concurrent jobs on the whole mesh: 8, or relative to the CPUs: 50%, +2, -1. 0 runs at least "
         "250. Default: one per CPU.",
     )
+    num_cpus: str | None = flag(RUNNING, "--num-cpus", metavar="N", help="Reserve N CPUs for each job. Default: 1.")
+    num_gpus: str | None = flag(
+        RUNNING,
+        "--num-gpus",
+        metavar="N",
+        help="Reserve N GPUs, or a fraction of one, for each job, which sees only those.",
+    )
+    memory: str | None = flag(RUNNING, "--memory", metavar="SIZE", help="Reserve SIZE of memory for each job, e.g. 8G.")
     delay: str | None = flag(
         RUNNING, "--delay", metavar="TIME", help="Wait for TIME after starting each job, e.g. 0.5 or 2m."
     )

@@ -22,7 +22,7 @@ from zmesh._options.variables import credentials
 from zmesh.exceptions import ConfigError
 
 from . import variables
-from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
+from .amounts import cpus_per_job, jobs_that_fit, parse_bytes, parse_load, parse_needs, parse_slots
 from .arguments.inputs import split_command_line
 from .jobs import process, worker
 from .jobs.inherited import InheritedState
@@ -50,6 +50,7 @@ class Submitter:
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
         self._dead: set[str] = set()  # the IDs of nodes that have died while jobs were pinned to them
+        self._needs = parse_needs(settings.num_cpus, settings.num_gpus, settings.memory)
         self._job_cpus = 1.0
         self.pinned = PinnedJobs()
         self.slots = 0  # the number of jobs that run concurrently, once `select` has been called
@@ -60,6 +61,7 @@ class Submitter:
             settings.workdir,
             carried=variables.requested(settings.env),
             finds_own_python=os.path.dirname(sys.executable) in os.get_exec_path(),
+            has_gpus=bool(self._needs.get("GPU")),
             nice=settings.nice,
             load=parse_load(settings.load) if settings.load else None,
             memory_free=parse_bytes(settings.memfree) if settings.memfree else 0,
@@ -83,12 +85,14 @@ class Submitter:
         # It requests a CPU, so in a mesh without any it would wait for a pool that has just failed to deliver.
         has_cpus = any(self._node_cpus.values())
         self._warm_up = None
-        if has_cpus and not (settings.jobs or settings.on):
+        if has_cpus and not (settings.jobs or settings.on or self._needs):
             work: Any = own_work(functools.partial(worker.run, self._job_env))
             self._warm_up = zmesh.remote(work).options(max_retries=0, name="start a worker").remote([])
 
     def _job_function(self) -> Any:
         function = job_function(self._job_env, self._name, live=self.live)
+        if self._needs:
+            function = function.options(num_gpus=self._needs.get("GPU"), memory=self._needs.get("memory"))
         return function.options(generator_backpressure=AHEAD_MAX) if self._has_backpressure else function
 
     @property
@@ -102,7 +106,22 @@ class Submitter:
         self.slots = parse_slots(self._settings.jobs, self._cpus)
         # A nested run with --on reserves no CPUs: the waiting outer job may hold the target node's last CPU.
         self._job_cpus = 0 if on and INSIDE in os.environb else cpus_per_job(self.slots, self._cpus)
+        if self._needs:
+            self._select_by_needs()
         self._submit = None
+
+    def _select_by_needs(self) -> None:
+        """Keep the nodes that have room for a job. Without -j, run as many jobs as fit."""
+        counts = [jobs_that_fit(self._needs, node["Resources"]) for node in self._nodes]
+        if any(counts):
+            self._nodes = list(itertools.compress(self._nodes, counts))
+        elif self._settings.on or not growth.planned_pool_cpus():
+            raise ConfigError(
+                "no host has what --num-cpus, --num-gpus and --memory ask for one job; see `zmesh status`"
+            )
+        self._job_cpus = self._needs.get("CPU", self._job_cpus)
+        if not self._settings.jobs:
+            self.slots = max(1, sum(counts))
 
     def submit(self, tasks: Sequence[Task]) -> "zmesh.ObjectRefGenerator":
         """Submit a batch."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._api.failing_hosts import report_caught
+from zmesh._options.variables import GPUS
 
 from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobEnvironment, Outcome, Task, parts
 
@@ -72,6 +73,8 @@ class Process:
             # PARALLEL_TMP is a unique path for the job to use. The file is not created.
             b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),
         }
+        if job_env.has_gpus:  # the worker has set these for its task
+            variables |= {name: os.environb[name] for name in map(os.fsencode, GPUS) if name in os.environb}
         reopen = job_env.inherited.reopen_actions(task.command) if job_env.on_origin else []
         completion = []
         if ">(" in task.command:

@@ -145,6 +145,7 @@ class JobEnvironment:
     ended: str = ""  # the path of the BatchJournal, in which workers record the jobs that have ended
     # The maximum size of a chunk of live output. A full chunk of the default size is sent through the object store.
     piece_bytes: int = INLINE_BYTES
+    has_gpus: bool = False  # whether each job reserves some, and sees only those
     holds_cpu: bool = True  # whether each job reserves a CPU
 
     def __init__(self, **attributes: Any) -> None:
