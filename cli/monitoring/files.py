@@ -72,7 +72,7 @@ def profile(name: str, output: str | None, function: str, seconds: float, as_jso
     \b
     zmesh profile --function train -o train.speedscope.json
 
-    Open the file at https://www.speedscope.app. Without -o, the functions that took the most time are listed.
+    Open the file at https://www.speedscope.app. Without -o, the functions that used the most CPU time are listed.
     """
     from zmesh.watch.watch import Watch
 
