@@ -22,6 +22,10 @@ USER_FACING_ERRORS = (MeshError, KeyboardInterrupt)  # public functions pass the
 _exiting = threading.Event()
 
 
+class AwaitedThread(threading.Thread):
+    """A thread of zmesh's whose work the exit waits for, so it must get its errors even then."""
+
+
 def without_notes(text: str, error: BaseException) -> str:
     """Remove the notes of an error from the end of its remote traceback, since Python prints them below the error."""
     notes = vars(error).get("__notes__")
@@ -35,7 +39,8 @@ def shorten(error: BaseException) -> None:
 
     In a background thread of an exiting program this never returns, because the thread would print a useless error.
     """
-    if _exiting.is_set() and threading.current_thread() is not threading.main_thread():
+    thread = threading.current_thread()
+    if _exiting.is_set() and thread is not threading.main_thread() and not isinstance(thread, AwaitedThread):
         threading.Event().wait()
     if isinstance(error, InternalError):
         return

@@ -42,16 +42,17 @@ class Captured:
             the callable itself, which then shares its variables with the program.
         error: The exception raised while pickling it, if any.
         variables: Those of its code.
+        is_checked: Whether it has passed `local_proxies.check`.
         name: That of the user's function, for monitoring.
     """
 
-    __slots__ = ("code", "error", "name", "rest", "variables")
+    __slots__ = ("code", "error", "is_checked", "name", "rest", "variables")
 
     def __init__(self, code: Pickled | None, rest: Rest, error: BaseException | None = None) -> None:
         self.code = code
         self.rest = rest
         self.error = error
-        self.name = "call"
+        self.name, self.is_checked = "call", False
         self.variables: CapturedGlobals | None = None
 
     def for_arguments(self, args: Any, kwargs: dict[str, Any]) -> tuple["Captured", Any, dict[str, Any]]:
@@ -74,7 +75,7 @@ class _WithMembers(Captured):
         self, plain: Captured, function: Callable[..., Any], instances: list[Any], capturer: "Capturer"
     ) -> None:
         super().__init__(plain.code, plain.rest)
-        self.variables, self.name = plain.variables, plain.name
+        self.variables, self.name, self.is_checked = plain.variables, plain.name, plain.is_checked
         self._plain, self._capturer = plain, capturer
         self._members, self._may_change = members.Members(instances), False
         self._caller: Any = functools.partial(members.call_with_members, function, instances)

@@ -182,11 +182,13 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return results
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
-        if not isinstance(function, Captured):
-            local_proxies.check(function)
         self._initial.record()
         self._placement.prepare_for(function, self._initializer)
-        return self._capturer.capture(function)
+        captured = self._capturer.capture(function)
+        if not captured.is_checked:
+            local_proxies.check(function)
+            captured.is_checked = True
+        return captured
 
     def _add(self, call: Call) -> None:
         with self._dispatch_lock:

@@ -9,6 +9,7 @@ import sys
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._parallel.locality import is_immutable
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import ActorHandle
 from zmesh.exceptions import SerializationError
@@ -28,8 +29,12 @@ def may_exist() -> bool:
 
 def check(*values: Any) -> None:
     """Raise SerializationError if the values refer to such a proxy, and the mesh has CPUs on another host."""
-    if may_exist() and _has_other_hosts() and has_proxy(values):
+    if may_exist() and not all(map(_is_plain, values)) and _has_other_hosts() and has_proxy(values):
         raise SerializationError(_MESSAGE, "proxy")
+
+
+def _is_plain(value: Any) -> bool:
+    return is_immutable(value) or (type(value) is dict and not value)
 
 
 def _has_other_hosts() -> bool:

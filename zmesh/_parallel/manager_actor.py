@@ -2,8 +2,11 @@
 
 import asyncio
 import copy
+import queue
+from collections import Counter
 from collections.abc import Callable, Hashable, MappingView
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from zmesh._base.own_work import own_work
@@ -29,6 +32,7 @@ class ManagerActor:
         self._waiting: dict[int, set[asyncio.Future[Any]]] = {}  # likewise
         self._threads = ThreadPoolExecutor(INT32_MAX)
         self._own_threads: dict[Hashable, ThreadPoolExecutor] = {}  # by caller
+        self._uses: Counter[Hashable] = Counter()  # the locks that each holds, and its unfinished calls
 
     async def create(
         self, manager: int, factory: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -37,7 +41,7 @@ class ManagerActor:
         objects = self._objects.setdefault(manager, [])
         args = tuple(map(self._resolve, args))
         kwargs = {name: self._resolve(value) for name, value in kwargs.items()}
-        has_succeeded, value = await self._run(manager, self._threads, lambda: factory(*args, **kwargs))
+        has_succeeded, value = await self._run(manager, self._threads, lambda: factory(*args, **kwargs), id)
         if not has_succeeded:
             return False, value
         objects.append(value)
@@ -50,10 +54,20 @@ class ManagerActor:
         manager, index = key
         if manager not in self._objects:
             return False, BrokenPipeError(_CLOSED)
-        if caller is not None and caller not in self._own_threads:
+        target = self._objects[manager][index]
+        work, undo = partial(_call, target, method, args, kwargs), partial(_undo, target, method)
+        if caller is None:
+            return await self._run(manager, self._threads, work, undo)
+        if caller not in self._own_threads:
             self._own_threads[caller] = ThreadPoolExecutor(1)
-        threads, target = self._own_threads.get(caller, self._threads), self._objects[manager][index]
-        return await self._run(manager, threads, lambda: _call(target, method, args, kwargs))
+        self._uses[caller] += 1
+        has_succeeded, value = await self._run(manager, self._own_threads[caller], work, undo)
+        held = has_succeeded * (value is True if method == "acquire" else -(method == "release"))
+        self._uses[caller] += held - 1
+        if not self._uses[caller]:
+            del self._uses[caller]
+            self._own_threads.pop(caller).shutdown(wait=False)
+        return has_succeeded, value
 
     async def close(self, managers: list[int]) -> None:
         """Delete the objects of these managers, and fail the calls that wait for them."""
@@ -65,13 +79,17 @@ class ManagerActor:
     def _resolve(self, value: Any) -> Any:
         return self._objects[value.key[0]][value.key[1]] if isinstance(value, Local) else value
 
-    async def _run(self, manager: int, threads: ThreadPoolExecutor, work: Callable[[], Any]) -> tuple[bool, Any]:
-        future = asyncio.get_running_loop().run_in_executor(threads, _outcome, work)
+    async def _run(
+        self, manager: int, threads: ThreadPoolExecutor, work: Callable[[], Any], undo: Callable[[Any], object]
+    ) -> tuple[bool, Any]:
+        """A thread cannot be interrupted, so if the call is cancelled, `undo` gets its later outcome."""
+        future = asyncio.wrap_future(running := threads.submit(_outcome, work))
         waiting = self._waiting.setdefault(manager, set())
         waiting.add(future)
         try:
             return await future
         except asyncio.CancelledError:
+            running.add_done_callback(lambda _: running.cancelled() or undo(running.result()))
             return False, EOFError(_CLOSED)
         finally:
             waiting.discard(future)
@@ -82,6 +100,17 @@ def _outcome(work: Callable[[], Any]) -> tuple[bool, Any]:
         return True, work()
     except Exception as error:
         return False, error
+
+
+def _undo(target: Any, method: str, outcome: tuple[bool, Any]) -> None:
+    """Give back an item or a lock for which nobody waits any longer."""
+    has_succeeded, value = outcome
+    if has_succeeded and method == "get" and isinstance(target, queue.Queue):
+        with target.not_empty:
+            target.queue.appendleft(value)
+            target.not_empty.notify()
+    elif has_succeeded and method == "acquire" and value:
+        target.release()
 
 
 def _call(target: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -55,13 +55,17 @@ def _own_address() -> Address:
             address = Address(f"manager-{os.urandom(8).hex()}", session.actors.namespace, internal.node_info().run_dir)
             factory: Any = remote(ManagerActor)
             actor = factory.options(name=address.name, num_cpus=0, max_concurrency=INT32_MAX).remote()
-            internal.before_exit(lambda: kill(actor))  # its calls may wait for ever
+            session.ending.insert(0, lambda: kill(actor))  # after the processes have ended: its calls may wait for ever
             _own[session], _handles[os.getpid(), address.name] = address, actor
         return _own[session]
 
 
 def _result(ref: Any) -> Any:
-    has_succeeded, value = api.get(ref)
+    try:
+        has_succeeded, value = api.get(ref)
+    except KeyboardInterrupt:
+        api.cancel(ref)
+        raise
     if has_succeeded:
         return value
     raise value
@@ -193,11 +197,15 @@ class Manager:
 
     def Condition(self, lock: Any = None) -> Any:
         """Create a `threading.Condition`, with a new lock or one that this process has created."""
+        return self._create(threading.Condition, ConditionProxy, () if lock is None else (self._local(lock),), {})
+
+    def _local(self, lock: Any) -> Any:
+        """Return the argument that stands for a lock in the actor."""
         from zmesh._parallel.manager_actor import Local
 
-        if lock is not None and getattr(lock, "_address", None) != self._address:
-            raise ValueError("the lock of a Condition must come from zmesh, and be created by the same process")
-        return self._create(threading.Condition, ConditionProxy, () if lock is None else (Local(lock._key),), {})
+        if getattr(lock, "_address", None) != self._address:
+            raise ValueError("the lock must come from zmesh.util.multiprocessing, and be created by the same process")
+        return Local(lock._key)
 
     def shutdown(self) -> None:
         """Delete the objects. Calls that wait for one raise EOFError, and later ones BrokenPipeError."""

@@ -1,9 +1,9 @@
 """`Process`: the interface of `multiprocessing.Process`, on any host. Each is the only call of an Executor."""
 
+import copy
 import itertools
 import signal
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Iterable, Mapping
 from concurrent import futures
@@ -11,7 +11,10 @@ from functools import partial
 from multiprocessing import process as standard
 from typing import Any
 
+from zmesh._api import internal
+from zmesh._base.tracebacks import AwaitedThread, ended_by_ctrl_c
 from zmesh._parallel.executor import Executor
+from zmesh._runtime.values import main_module
 
 _numbers = itertools.count(1)
 _children: "set[Process]" = set()  # those that have not been seen to end
@@ -70,13 +73,13 @@ class Process:
         self._run = _Run(self)
         self._target, self._args, self._kwargs = None, (), {}
         active_children()
-        if not _children:
-            vars(threading)["_register_atexit"](_end_children)  # `atexit` is too late: threads are joined before it
+        internal.before_exit(_end_children)
         _children.add(self)
 
     def join(self, timeout: float | None = None) -> None:
         """Wait until the process has ended. If the mesh could not run it, or has refused it a file, raise that."""
-        self._started().join(timeout)
+        if self._started().wait(timeout):
+            self._started().check()
 
     def is_alive(self) -> bool:
         """Return whether the process has started and not ended."""
@@ -115,13 +118,20 @@ class Process:
         return f"<{type(self).__name__} name={self.name!r} {state}{' daemon' if self.daemon else ''}>"
 
 
+class _DaemonThreads(futures.ThreadPoolExecutor):
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        AwaitedThread(target=fn, args=args, kwargs=kwargs, name="zmesh-process", daemon=True).start()
+
+
 class _Run:
     """A process that has been started, as its parent sees it."""
 
     def __init__(self, process: Process) -> None:
         self._executor = Executor(1, process._context, options={"scheduling_strategy": "SPREAD"})
+        self._executor._threads = _DaemonThreads()  # the program's exit handlers may be what ends the process
+        self._executor._exits.delays_exit = False
         self._signal = 0  # with which it was killed
-        captured: Any = self._executor._capture(partial(_bootstrap, process))
+        captured: Any = self._executor._capture(partial(_bootstrap, copy.copy(process)))
         if captured.error is not None:
             raise captured.error
         self._future = self._executor.submit(captured)
@@ -136,10 +146,13 @@ class _Run:
         ):
             print(f"Process {name}:", "".join(traceback.format_exception(error)), sep="\n", end="", file=sys.stderr)
 
-    def join(self, timeout: float | None) -> None:
-        if futures.wait([self._future], timeout and max(timeout, 0)).done:
+    def wait(self, timeout: float | None) -> bool:
+        if is_done := bool(futures.wait([self._future], timeout and max(timeout, 0)).done):
             self._executor.shutdown()
-            self._executor._refusals.check()
+        return is_done
+
+    def check(self) -> None:
+        self._executor._refusals.check()
 
     def kill(self, number: int) -> None:
         if not self._future.done():
@@ -166,7 +179,19 @@ class _Run:
 
 def _bootstrap(process: Process) -> int:
     """Run a process in its worker, and return its exit code."""
+    if not main_module.is_worker():  # in local mode
+        return _exit_code_of(process)
+    from zmesh._runtime.worker import exit_handlers
+
     standard.current_process().name = process.name
+    try:
+        return _exit_code_of(process)
+    finally:
+        _end_children()
+        exit_handlers.finish_pool_worker()
+
+
+def _exit_code_of(process: Process) -> int:
     try:
         process.run()
     except SystemExit as error:
@@ -187,7 +212,7 @@ def _end_children() -> None:
     """Kill the daemons and wait for the others, as the standard library does at exit."""
     children = active_children()
     for child in children:
-        if child.daemon:
+        if child.daemon or ended_by_ctrl_c():
             child.terminate()
     for child in children:
-        child.join()
+        child._started().wait(None)

@@ -50,8 +50,9 @@ class Shared:
 
     def __init__(self, kind: Any, size: int | None, values: tuple[Any, ...], lock: Any) -> None:
         manager = LastingManager()
-        vars(self)["_proxy"] = manager._create(_new_ctypes_object, Proxy, (kind, size, values), {})
-        vars(self)["_lock"] = manager.RLock() if lock is True or lock is None else lock
+        vars(self)["_lock"] = lock = manager.RLock() if lock is True or lock is None else lock
+        arguments = kind, size, values, lock is not False and manager._local(lock)
+        vars(self)["_proxy"] = manager._create(_Locked, _LockedProxy, arguments, {})
 
     def get_lock(self) -> Any:
         """Return the lock that protects the object."""
@@ -70,8 +71,7 @@ class Shared:
         self.get_lock().__exit__(*exc)
 
     def _access(self, method: str, *args: Any) -> Any:
-        with contextlib.nullcontext() if self._lock is False else self._lock:
-            result = self._proxy._callmethod(method, args)
+        result = self._proxy._callmethod("access", (method, *args))
         if isinstance(result, ctypes.Array | ctypes.Structure | ctypes.Union):  # a change to this copy would be lost
             raise NotImplementedError(NO_MEMORY)
         return result
@@ -91,7 +91,7 @@ class SharedArray(Shared):
     """An array of ctypes values."""
 
     def __len__(self) -> int:
-        return int(self._proxy._callmethod("__len__"))
+        return int(self._access("__len__"))
 
     def __getitem__(self, index: Any) -> Any:
         return self._access("__getitem__", index)
@@ -106,6 +106,18 @@ class SharedArray(Shared):
 NO_MEMORY = "hosts share no memory. Pass large arrays with zmesh.put, and return results or write them to a file"
 
 
-def _new_ctypes_object(kind: Any, size: int | None, values: tuple[Any, ...]) -> Any:
-    kind = vars(sharedctypes)["typecode_to_type"].get(kind, kind)
-    return (kind if size is None else kind * size)(*values)
+class _Locked:
+    """A ctypes object in the actor. An access takes its lock there, so that a caller cannot die with it."""
+
+    def __init__(self, kind: Any, size: int | None, values: tuple[Any, ...], lock: Any) -> None:
+        kind = vars(sharedctypes)["typecode_to_type"].get(kind, kind)
+        self._object = (kind if size is None else kind * size)(*values)
+        self._lock = lock or contextlib.nullcontext()
+
+    def access(self, method: str, *args: Any) -> Any:
+        with self._lock:
+            return getattr(self._object, method)(*args)
+
+
+class _LockedProxy(Proxy):
+    _has_owner = True

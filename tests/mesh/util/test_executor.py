@@ -89,7 +89,7 @@ def test_an_error_keeps_its_type_and_has_the_remote_traceback_as_its_cause(pool:
 def test_an_unpicklable_value_fails_only_its_call(pool: zmesh.Executor) -> None:
     bad, good = pool.submit(double, threading.Lock()), pool.submit(double, 1)  # type: ignore[arg-type]
     assert isinstance(bad.exception(), SerializationError)
-    with pytest.raises(SerializationError, match=r"multiprocessing\.Manager"):
+    with pytest.raises(SerializationError, match=r"zmesh\.util\.multiprocessing"):
         pool.submit(echo_arguments, multiprocessing.Lock()).result()
     assert isinstance(pool.submit(threading.Lock).exception(), SerializationError)
     assert good.result() == 2

@@ -50,6 +50,23 @@ PROGRAMS = {
         mp.Process(target=lambda: (time.sleep(0.5), open("late", "w").close())).start()
         atexit.register(lambda: print("ended"))
     """,
+    "threads and exit handlers": """
+        stop = mp.Event()
+        counter = mp.Process(target=lambda: threading.Thread(target=lambda: (stop.wait(), open("late", "w"))).start())
+        counter.start(), counter.join(0.5)
+        print(counter.is_alive())
+        atexit.register(stop.set)
+    """,
+    "interrupts": """
+        items = mp.Queue()
+        items.put(0), items.get()
+        signal.signal(signal.SIGALRM, signal.default_int_handler), signal.setitimer(signal.ITIMER_REAL, 0.5)
+        try:
+            items.get()
+        except KeyboardInterrupt:
+            time.sleep(0.5), items.put(1), items.put(2)
+            print(sorted([items.get(), items.get()]))
+    """,
     "shutdown": """
         with mp.Manager() as manager:
             rows = manager.list([manager.dict(a=1)])
@@ -65,8 +82,10 @@ PROGRAMS = {
 
 def run(directory, module, program):
     directory.mkdir()
-    (directory / "main.py").write_text(f"import atexit, os, sys, time, {module} as mp\nif True:{program}")
-    done = subprocess.run([sys.executable, "main.py"], cwd=directory, capture_output=True, text=True, timeout=200)
+    (directory / "main.py").write_text(
+        f"import atexit, os, signal, sys, threading, time, {module} as mp\nif True:{program}"
+    )
+    done = subprocess.run([sys.executable, "main.py"], cwd=directory, capture_output=True, text=True, timeout=120)
     return done.returncode, done.stdout, done.stderr, (directory / "late").exists()
 
 
@@ -75,6 +94,16 @@ def test_a_program_behaves_as_with_the_standard_library(tmp_path, name):
     expected = run(tmp_path / "standard", "multiprocessing", PROGRAMS[name])
     assert expected[0] == 0
     assert run(tmp_path / "zmesh", "zmesh.util.multiprocessing", PROGRAMS[name]) == expected
+
+
+def test_ctrl_c_ends_the_processes_with_the_program(tmp_path):
+    program = " mp.Process(target=time.sleep, args=[1000]).start(); raise KeyboardInterrupt"
+    assert "KeyboardInterrupt" in run(tmp_path / "zmesh", "zmesh.util.multiprocessing", program)[2]
+
+
+def test_a_process_runs_in_local_mode(tmp_path):
+    program = " import zmesh; zmesh.init(local=True); p = mp.Process(target=print, args=[1]); p.start(); p.join()"
+    assert run(tmp_path / "zmesh", "zmesh.util.multiprocessing", program)[:2] == (0, "1\n")
 
 
 def test_proxies_work_in_the_standard_librarys_own_children(tmp_path):
