@@ -40,7 +40,8 @@ def dies():
 
 @zmesh.remote(resources={"licence": 1})
 def long():
-    time.sleep(600)
+    for _ in range(60_000):  # a profile shows only CPU time
+        time.sleep(0.005), sum(range(300_000))
 
 @zmesh.remote(num_cpus=0)
 class Actor:
