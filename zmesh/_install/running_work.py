@@ -7,10 +7,10 @@ from typing import Any
 
 import zmesh
 from zmesh import lifecycle, pools
-from zmesh.util import state
+from zmesh.watch.watch import Watch
 
 TIMEOUT_S = 10.0
-ROWS_MAX = 10_000
+QUERIES_MAX = 4  # each waits 1.5 s for a busy process
 SERVE, SYSTEM = "serve", "_zmesh"  # the namespaces of zmesh's own actors
 
 
@@ -34,7 +34,11 @@ def survey(name: str) -> dict[str, Any]:
 
 def _programs_and_jobs() -> Iterator[str]:
     own_id = zmesh.get_runtime_context().get_job_id()
-    for row in state.list_jobs(limit=ROWS_MAX):
+    replies = [Watch().jobs()]
+    while (silent := set.intersection(*({*reply["silent"]} for reply in replies))) and len(replies) < QUERIES_MAX:
+        replies.append(Watch().jobs())
+    yield from (f"whatever runs in a process that does not respond: {text}" for text in silent)
+    for row in (row for reply in replies for row in reply["rows"]):
         if row["state"] in ("PENDING", "RUNNING") and row["id"] != own_id:
             is_program = row["node"] and row["id"].startswith(row["node"])  # a process's ID begins with its node's
             yield f"program {row['command']}" if is_program else f"job {row['id']}: {row['command']}"
