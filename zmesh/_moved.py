@@ -108,6 +108,12 @@ RENAMED = {
     "zmesh.data.expressions:_rounded": "zmesh.data._engine.computation.temporal:round_time",
     "zmesh.data.expressions:_same": "zmesh.data.expressions:_identity",
     "zmesh.data.sources:_run_query": "zmesh.data._engine.formats.sql:read_query",
+    "zmesh.util.multiprocessing:AsyncResult": "zmesh._parallel.pool:AsyncResult",
+    "zmesh.util.multiprocessing:IMapIterator": "zmesh._parallel.pool:IMapIterator",
+    "zmesh.util.multiprocessing:Pool": "zmesh._parallel.pool:Pool",
+    "zmesh.util.multiprocessing:_Feeder": "zmesh._parallel.pool:_Feeder",
+    "zmesh.util.multiprocessing:_chained": "zmesh._parallel.pool:_chained",
+    "zmesh.util.multiprocessing:_each": "zmesh._parallel.pool:_each",
 }
 # {"module:old name": ("module:current name", its first argument)}, for functions that have been merged into one.
 MERGED = {

@@ -213,7 +213,7 @@ class Manager:
         self._release()
         self._close_unused()
 
-    def join(self, timeout: float | None = None) -> None:
+    def join(self, *_: float | None) -> None:
         """Return at once, because a manager has no process of its own."""
 
     def __enter__(self) -> Self:

@@ -5,6 +5,9 @@ import sys
 
 import pytest
 
+import zmesh
+import zmesh.util.multiprocessing as mp
+
 PROGRAMS = {
     "progress": """
         def work(progress, n):
@@ -131,3 +134,19 @@ def test_proxies_work_in_the_standard_librarys_own_children(tmp_path):
 def test_what_cannot_work_raises_at_once(tmp_path, line, reason):
     code, _, errors, _ = run(tmp_path / "zmesh", "zmesh.util.multiprocessing", f" {line}")
     assert (code, reason in errors) == (1, True), errors
+
+
+def test_the_options_of_shared_objects_take_effect():
+    with zmesh.init("local", num_cpus=1), mp.Manager() as manager:
+        lock, calls = mp.Lock(), manager.list()
+        for holder in mp.Condition(lock=lock), manager.Condition(lock=lock), mp.Value("i", lock=lock):
+            with holder:
+                assert not lock.acquire(False)
+        with pytest.raises(AttributeError, match="lock=False"):
+            mp.Array("i", 1, lock=False).get_lock()
+        semaphore = mp.BoundedSemaphore(value=2)
+        assert [semaphore.acquire(False) for _ in range(3)] == [True, True, False]
+        mp.Barrier(1, action=lambda: calls.append("action")).wait()
+        process = mp.Process(target=lambda word: calls.append(word), kwargs={"word": "keyword"}, daemon=True)
+        process.start(), process.join()
+        assert (list(calls), process.daemon) == (["action", "keyword"], True)
