@@ -24,6 +24,9 @@ EXCLUDED = {  # {excluded test: reason}
     "test_stderr_flush": "the parent prints the traceback",
     "test_queue_feeder_donot_stop_onexc": "`put` raises for an item that cannot be pickled, instead of dropping it",
     "test_dict_iter": "it iterates over a copy of the keys, so a change meanwhile is no error",
+    **dict.fromkeys(("test_child_fd_inflation", "test_forkserver_sigint", "test_forkserver_sigkill"), "they skip"),
+    "TestQueueWithManager.test_queue_feeder_on_queue_feeder_error": "it skips",
+    "TestSemaphoreWithManager.test_timeout": "it skips",
     "test_close": "a closed process can still be examined",
     **dict.fromkeys(("test_recursion", "test_subclassing", "test_thousand"), "they use a Pipe"),
     **dict.fromkeys(("test_parent_process", "test_parent_process_attributes"), "the parent may be on another host"),
@@ -82,7 +85,8 @@ for kind in [
 ]:
     cases = getattr(upstream, f"_Test{kind}")
     for mixin in (WithManager, WithoutManager):
-        if mixin.TYPE in cases.ALLOWED_TYPES:
+        uses_shared_memory = (kind, mixin) == ("Barrier", WithoutManager)  # for the records of the tests themselves
+        if mixin.TYPE in cases.ALLOWED_TYPES and not uses_shared_memory:
             name = f"Test{kind}{mixin.__name__}"
             excluded = [test.rpartition(".")[2] for test in EXCLUDED if test.rpartition(".")[0] in ("", name)]
             globals()[name] = type(name, (mixin, cases, unittest.TestCase), dict.fromkeys(excluded))
