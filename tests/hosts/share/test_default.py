@@ -171,3 +171,16 @@ def test_a_program_on_its_own_host_starts_no_agent(lab):
 def test_a_directory_that_a_job_has_just_filled_keeps_its_times_while_tar_reads_it(lab):
     job = "mkdir -p o{}/sub; seq 100 >o{}/f; seq 9 >o{}/sub/g; tar czf o{}.tgz o{} && rm -r o{}"
     assert lab.check(0, f"seq 60 | zmesh map '{job}'; ls *.tgz | wc -l", lab.project()).split() == ["60"]
+
+
+def test_actors_keep_their_cpus_while_their_code_arrives(lab):
+    program = """
+        import socket, large
+        @zmesh.remote(num_cpus=1)
+        class Probe:
+            def host(self):
+                return socket.gethostname()
+        probes = [Probe.remote() for _ in range(4)]
+        assert sorted(zmesh.get([probe.host.remote() for probe in probes])) == ["host-1"] * 2 + ["host-2"] * 2
+    """
+    twice(lab, program, command="base64 </dev/urandom | head -100000 | sed 's/^/#/' >large.py; python main.py")

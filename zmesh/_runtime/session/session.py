@@ -8,6 +8,7 @@ import os
 from _thread import get_ident  # imported by name, so that gevent's monkey-patching in a task cannot replace it
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from time import monotonic
 from typing import TYPE_CHECKING, Any, cast
 
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.store.client import Store
 
 _log = Log("zmesh.session")
+_NO_THREAD = -1
 
 # After a timeout of at least this length, `get` asks other processes why the object is not ready, and reports the
 # reason in the GetTimeoutError. Shorter timeouts skip this slow query.
@@ -487,6 +489,18 @@ class Session:
     def in_task_thread(self) -> None:
         """Mark the calling thread as the one that runs tasks. While this thread blocks, the worker releases its CPU."""
         self._task_thread = get_ident()
+
+    @contextmanager
+    def keeping_cpu(self) -> Iterator[None]:
+        """Let the thread that runs tasks wait without releasing its CPU, for something that needs no task.
+
+        Otherwise the node would start further workers, and could give the CPU of one actor to another for life.
+        """
+        task_thread, self._task_thread = self._task_thread, _NO_THREAD
+        try:
+            yield
+        finally:
+            self._task_thread = task_thread
 
     def in_actor(self) -> Any:
         """Return the actor that runs in this process; None in a driver."""

@@ -441,7 +441,8 @@ class Worker:
         self._entered_spec = None
         config, description = spec.options.get("place"), spec.options.get("env")
         self.environment.follow(config)
-        self.environment.enter_program(spec.options)
+        with self.session.keeping_cpu():
+            self.environment.enter_program(spec.options)
         self._checks_host |= self.environment.files.has_snapshot
         if description is not None:
             # Select the GPUs first, because a setup hook may initialize the GPU driver.
@@ -486,7 +487,8 @@ class Worker:
         if installs_packages and "numpy" not in sys.modules:
             return fetch_in_child(self.directory, oid)
         ref: ObjectRef[bytes] = ObjectRef(self.session.values.borrow(oid), self.session)
-        data: bytes = self.session.get([ref._entry], None)[0]
+        with self.session.keeping_cpu():
+            data: bytes = self.session.get([ref._entry], None)[0]
         return data
 
     def _is_driver_running(self) -> bool:
