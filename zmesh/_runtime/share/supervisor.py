@@ -137,8 +137,10 @@ class Supervisor:
 
     def serve(self) -> None:
         """Answer the kernel and the worker."""
-        self._link.send(b".")
-        _, fds, _, _ = socket.recv_fds(self._link, 1, 1)
+        fds: list[int] = []
+        with contextlib.suppress(ConnectionError):  # the worker has exited
+            self._link.send(b".")
+            _, fds, _, _ = socket.recv_fds(self._link, 1, 1)
         if not fds:
             return
         listener, poll = seccomp.Listener(fds[0], self._open_memory), select.poll()
