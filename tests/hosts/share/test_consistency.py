@@ -166,11 +166,8 @@ PROGRAMS = {
             def insert(host):
                 for _ in range(10):
                     run("insert into t values (zeroblob(3000))"), time.sleep(0.1)
-            if mode == "wal":  # the program must not open it at the same moment as a host; see limitations.md
-                insert(0), zmesh.get([begin(host, insert, host) for host in (1, 2)])
-            else:
-                everywhere(insert)
-            assert [on(host, run, "select count(*) from t") for host in range(3)] == [[(30,)]] * 3
+            everywhere(insert)
+            assert everywhere(lambda host: run("select count(*) from t")) == [[(30,)]] * 3
             assert run("pragma integrity_check") == [("ok",)]
     """,
     "a WAL database is open on one machine at a time": """

@@ -235,6 +235,16 @@ class Files:
         locked.owner = node
         return True
 
+    def truncated(self, file: File, node: bytes) -> None:
+        """Begin a host's turn early if it has truncated a file under an exclusive lock on only a part of it.
+
+        That is how shared memory is initialized. By the first page fault, a local process could hold a lock that
+        prevents the turn, and wait for another that the host holds.
+        """
+        locks = self._table(file).locks
+        if locks and all(lock.node == node and lock.kind == EXCLUSIVE_LOCK and lock.end != END for lock in locks):
+            self.claim(file, node)
+
     def _update(self, file: File, locked: _Locked) -> None:
         holders = locked.holders()
         if locked.owner and locked.owner not in holders:

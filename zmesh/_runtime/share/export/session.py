@@ -112,6 +112,7 @@ class Session:
     def _truncate(self, target: int | bytes, size: int) -> None:
         if isinstance(target, int):
             os.ftruncate(self.file(target).fd, size)
+            self._files.truncated(self.file(target), self._node)
             return
         file = self._files.open(target, os.O_WRONLY)
         try:
