@@ -178,6 +178,12 @@ def actor_loop() -> ActorLoop | None:
     return loop
 
 
+def file_check() -> Callable[[float], None] | None:
+    """Return what raises if this actor has been refused a file since a monotonic time, or None if it never is."""
+    actor = auto_init().in_actor()
+    return None if actor is None else actor.file_check()
+
+
 def stop_busy_polling() -> None:
     """Make this process sleep at once when it waits for messages. For servers, which compete with their clients."""
     auto_init().reactor.spinning.stop()

@@ -106,6 +106,26 @@ def test_serve_deploys_the_files_of_its_directory_and_reloads_them_with_a_new_us
     run(lab, program)
 
 
+def test_a_request_fails_if_its_handler_has_missed_a_file(lab):
+    program = """
+        import glob, urllib.request
+        from zmesh import serve
+        @serve.deployment(ray_actor_options={"resources": {"h2": 0.5}})
+        def count(request):
+            return len(glob.glob(request.query_params["pattern"]))
+        def fetch(pattern):
+            return urllib.request.urlopen(f"http://127.0.0.1:8000/?pattern={pattern}").read()
+        serve.run(count.bind())
+        assert on(2, fetch, "in/*") == b"1"
+        assert "500" in on(2, lambda: error_on(0, fetch, "large/*"))
+        assert on(2, fetch, "in/*") == b"1"
+        serve.shutdown()
+    """
+    process = lab.program(program, before=FILES, share="")
+    errors = process.communicate()[1]
+    assert process.returncode == 0, errors
+
+
 def test_a_working_dir_is_scratch_space_there_and_live_elsewhere(lab):
     program = """
         zmesh.init(runtime_env={"working_dir": ".", "excludes": ["large"]})

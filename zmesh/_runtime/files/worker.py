@@ -115,9 +115,11 @@ class WorkerFiles:
 
     def problem(self) -> str:
         """Return why the files that tasks have used since the last call were not those of the program, or ""."""
+        if not (used := shared.take_used()):
+            return ""
         states = []
         with shared.unguarded():
-            for path, was_opened in shared.take_used().items():
+            for path, was_opened in used.items():
                 real = os.path.realpath(path)
                 top = next((top for top in self._layouts if is_below(real, os.path.realpath(top))), None)
                 if top is None or not (original := real.removeprefix(os.path.realpath(top))):

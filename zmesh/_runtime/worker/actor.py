@@ -13,6 +13,7 @@ import sys
 import threading
 import traceback
 from collections import deque
+from collections.abc import Callable
 from math import inf
 from time import monotonic
 from types import CoroutineType, FrameType
@@ -131,6 +132,10 @@ class ActorProcess:
     def in_main_thread(self) -> Running:
         """The call that the main thread is running. Between calls, this is the actor's creation task."""
         return self._running
+
+    def file_check(self) -> Callable[[float], None] | None:
+        """See `internal.file_check`. It is for work that the actor does outside its calls."""
+        return self._worker.check_files if shared.is_mounted else None
 
     # Lifecycle.
 

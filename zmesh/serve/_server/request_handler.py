@@ -13,6 +13,7 @@ from typing import Any
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
+from zmesh._api import internal
 from zmesh._base.escaping import escape_unprintable
 from zmesh._base.log import warn
 from zmesh.serve import context
@@ -88,6 +89,7 @@ class RequestHandler:
         self._path = path
         self._metrics = metrics
         self._is_draining = is_draining
+        self._check_files = internal.file_check()
         self._rng = random.Random()  # user code may seed `random` identically in every replica
 
     async def handle(
@@ -124,13 +126,12 @@ class RequestHandler:
         scope["root_path"] = http.root_path if route.prefix == "/" else http.root_path + route.prefix
         if http.root_path:
             scope["path"] = http.root_path + path
+        send = response.send if self._check_files is None else _after_check(self._check_files, response.send)
         try:
             if timeout_s is None or kind != "http":
-                await run(connection, scope, receive, response.send)
+                await run(connection, scope, receive, send)
             else:
-                await run_with_timeout(
-                    timeout_s, functools.partial(run, connection, scope, receive), response.send, request_id
-                )
+                await run_with_timeout(timeout_s, functools.partial(run, connection, scope, receive), send, request_id)
         except asyncio.CancelledError:
             return  # only a client's disconnect cancels it
         except Exception as error:
@@ -279,6 +280,17 @@ class RequestHandler:
             return TextResponse(error.status_code, "" if error.status_code in (204, 304) else text, response_headers)
         log_failure(f"request {request_id} to {path} failed", error)
         return TextResponse(500, f"Internal Server Error. Request {request_id}")
+
+
+def _after_check(check_files: Callable[[float], None], send: Any) -> Any:
+    """Wrap `send` so that no response leaves that may depend on a file which the replica lacks."""
+    started_s = time.monotonic()
+
+    def checked_send(message: Any) -> Any:
+        check_files(started_s)
+        return send(message)
+
+    return checked_send
 
 
 def _behind_proxies(handle: Any, proxies: list[str] | str) -> Any:
