@@ -113,7 +113,7 @@ def test_a_job_from_a_directory_that_is_never_shared_starts_in_an_empty_one(clus
     project.here.chmod(0o777)
     assert project.zmesh("run", "--", "ls; echo new >new") == ""
     assert (project.here / "new").read_text() == "new\n"
-    assert "which is never shared" in project.zmesh("run", "--", "cat input.txt", status=1)
+    assert "which is not shared" in project.zmesh("run", "--", "cat input.txt", status=1)
     assert project.zmesh("run", "--working-dir", ".", "--", "cat input.txt") == "1"
 
 

@@ -1,6 +1,7 @@
 """A job's files on their way to a copy and back, without a mesh."""
 
 import contextlib
+import errno
 import fcntl
 import os
 import random
@@ -17,7 +18,7 @@ from zmesh._jobs import directories, downloads
 from zmesh._jobs.job_table import JobTable
 from zmesh._jobs.record import IN_PLACE, SENT, Directory, Order, Record, Upload
 from zmesh._replication.table import Member
-from zmesh._runtime.files.changes import Kind
+from zmesh._runtime.files.changes import Change, Kind
 from zmesh._runtime.files.jobs import chunks, copies, manifest, selection
 from zmesh._runtime.files.jobs.placing import Download
 from zmesh._runtime.share import settings
@@ -341,6 +342,30 @@ def test_downloads_into_one_directory_take_turns(project):
         cleanup.callback(os.close, fd := os.open(project, os.O_RDONLY))
         with pytest.raises(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_download_goes_on_where_directories_cannot_be_locked(project, monkeypatch):
+    def refuse(fd, operation):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    send(project)
+    with contextlib.ExitStack() as cleanup:
+        download = Download(copies.find("job"), str(project), cleanup)
+        monkeypatch.setattr(fcntl, "flock", refuse)
+        with download.alone():
+            assert list(download.obstacles()) == []
+
+
+def test_nothing_is_downloaded_through_a_link_that_the_job_has_created(project):
+    (outside := project.parent / "outside").mkdir()
+    (send(project) / "link").symlink_to(outside)
+    outcome = copies.find("job")
+    outcome.changes.append(Change(f"{outcome.changes[0].name}/below", Kind.DIRECTORY))
+    with contextlib.ExitStack() as cleanup:
+        download = Download(outcome, str(project), cleanup)
+        assert list(download.obstacles()) == ["link/below is below a file or link"]
+        download.set_aside("aside")
+    assert os.listdir(outside) == []
 
 
 @pytest.mark.parametrize("target", ["home/.aws/credentials", ".env"])

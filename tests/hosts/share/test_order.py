@@ -35,11 +35,11 @@ def test_a_file_that_is_moved_to_a_full_disk_stays(lab):
         write("first", ""), os.chmod("first", 0o600), write(source := f"/tmp/source{os.getpid()}", "data")
         with contextlib.suppress(OSError):
             shutil.copyfile(source, "empty"), how(source), os.remove(source)
-        Path.home().joinpath("kept").write_text(read(source))
+        write("/tmp/kept", read(source))
     import contextlib
     for how in WAYS:
-        on(1, write, "/home/me/kept", ""), error_on(1, move, how)
-        assert on(1, read, "/home/me/kept") == "data"
+        on(1, write, "/tmp/kept", ""), error_on(1, move, how)
+        assert on(1, read, "/tmp/kept") == "data"
     """
     on_full_disk(lab, "moved", program.replace("WAYS", "[str]"))
     beside_full_disk(lab, "quota", program.replace("WAYS", "[lambda source: shutil.copystat(source, 'empty')]"))

@@ -4,6 +4,7 @@ import errno
 import linecache
 import os
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -21,7 +22,7 @@ from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import ExplainedError
 from zmesh._runtime.share.settings import Share
-from zmesh._runtime.share.supervisor import Rules
+from zmesh._runtime.share.supervisor import SOURCES_MAX, Rules, Supervisor
 from zmesh._runtime.share.zones import Zone, Zones
 from zmesh._system import mounts, seccomp
 from zmesh.exceptions import ConfigError, RuntimeEnvError
@@ -107,6 +108,16 @@ def test_only_the_programs_own_source_may_be_looked_for(guarded):
         guarded(lambda: look("local_settings"))
 
 
+def test_a_worker_that_looks_for_too_many_sources_is_refused(guarded):
+    def look():
+        for path in (f"/Users/me/work/p/{number}.py" for number in range(SOURCES_MAX + 1)):
+            linecache.cache[path] = 0, None, [], ""
+            os.path.exists(path)
+
+    with pytest.raises(PermissionError, match=rf"/{SOURCES_MAX}\.py cannot be reached"):
+        guarded(look)
+
+
 @pytest.mark.parametrize("target", ["/data/x", "../" * 20 + "data/x"])
 def test_so_does_a_link_to_them(guarded, tmp_path_factory, target):
     link = tmp_path_factory.mktemp("links") / "link"
@@ -154,6 +165,13 @@ def test_the_supervisor_ends_with_the_last_process(guarded):
     finally:
         os.kill(daemon, signal.SIGKILL)
     until(lambda: not psutil.pid_exists(pid))
+
+
+def test_the_supervisor_of_a_worker_that_has_exited_ends_quietly():
+    ours, theirs = socket.socketpair()
+    theirs.close()
+    with ours:
+        assert Supervisor(ours, ours).serve() is None
 
 
 def test_a_task_fails_if_its_supervisor_has_died(guarded):

@@ -85,11 +85,6 @@ def is_of_environment(path: str) -> bool:
     return bool(re.search(_INTERPRETER_PATH, path)) or path == os.path.dirname(sys.executable)
 
 
-def is_below(path: str, root: str) -> bool:
-    """Return whether an absolute path is `root` or is inside it."""
-    return path == root or path.startswith(os.path.join(root, ""))
-
-
 class ProgramFiles:
     """The directories that a worker has inherited from its driver. Main thread only."""
 

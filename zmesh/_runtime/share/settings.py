@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 DIRECTORIES_MAX = 500  # that one program names
 SECRETS = (".env", ".env.*")  # these are hidden outside the directories that the user has named
+REPOSITORY = r"(?i)/\.git(?=/|\Z)"  # finds the part of a path that is read-only there
 # Unless it is named, none of these is shared, nor what is in the second group. The rest of /usr counts as that too.
 _SYSTEM = ("/opt", "/private", "/run", "/usr/local/src", "/usr/src", "/var", "/var/lib", "/var/log")
 _SYSTEM_TREES = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/private/etc", "/sbin", "/System")
@@ -202,13 +203,18 @@ def _defaults(directories: Sequence[str]) -> dict[str, str]:
 
 def may_be_secret(link: str) -> bool:
     """Return whether a link leads to or through a hidden entry of the home directory, or to a file like `.env`."""
-    from fnmatch import fnmatchcase
-
     home = os.path.expanduser("~")
     targets = os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(link))), os.path.realpath(link)
     if any(target.startswith((f"{home}/.", f"{os.path.realpath(home)}/.")) for target in targets):
         return True
-    return any(fnmatchcase(os.path.basename(target), pattern) for target in targets for pattern in SECRETS)
+    return any(map(is_secret, targets))
+
+
+def is_secret(path: str) -> bool:
+    """Return whether a path has a name like `.env`."""
+    from fnmatch import fnmatchcase
+
+    return any(fnmatchcase(os.path.basename(path), pattern) for pattern in SECRETS)
 
 
 def _links_in(directory: str) -> list[str]:

@@ -19,11 +19,10 @@ from zmesh._runtime.files.cache import Cache, cache_root
 from zmesh._runtime.files.changes import Change, Kind, Metadata, Record
 from zmesh._runtime.files.jobs import chunks
 from zmesh._runtime.files.jobs.manifest import Entry, chunk_of
-from zmesh._runtime.share.settings import is_below
+from zmesh._runtime.share.settings import REPOSITORY, is_below
 from zmesh.exceptions import MeshError
 
 JOURNALS = ("-wal", "-journal")  # SQLite appends these to the name of a database, with which they form a whole
-REPOSITORY = re.compile(r"/\.git(/|\Z)", re.IGNORECASE)
 _EXIT_S = 5.0  # the processes of a job that has just finished may hold its copy for this long
 
 
@@ -126,7 +125,7 @@ def find(job_id: str) -> Outcome | None:
                 metadata = changes.metadata_of(os.lstat(os.path.join(copy, database)))
                 changed[database] = Change(database, Kind.FILE, metadata, digest)
     # `git status` rewrites the indexes, also those of submodules, to note the times of the files.
-    in_git = [name for name in changed if REPOSITORY.search(f"/{name}")]
+    in_git = [name for name in changed if re.search(REPOSITORY, f"/{name}")]
     if all(name.endswith("/index") for name in in_git):
         for name in in_git:
             del changed[name]

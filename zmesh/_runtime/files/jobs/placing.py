@@ -5,6 +5,7 @@ import errno
 import fcntl
 import itertools
 import os
+import re
 import shutil
 import stat
 import tempfile
@@ -12,8 +13,8 @@ from collections.abc import Iterator
 
 from zmesh._options.ignore_files import IGNORE_FILES
 from zmesh._runtime.files.changes import Change, Kind, digest_of
-from zmesh._runtime.files.jobs.copies import JOURNALS, REPOSITORY, Outcome
-from zmesh._runtime.share.settings import is_below
+from zmesh._runtime.files.jobs.copies import JOURNALS, Outcome
+from zmesh._runtime.share.settings import REPOSITORY, is_below
 
 STAGING_PREFIX = ".zmesh-download-"
 
@@ -85,7 +86,7 @@ class Download:
             top = self._top_of(path)
             if not top:
                 yield f"{shown} is outside the job's directories"
-            elif REPOSITORY.search(path, len(top)) and not self._tops[top]:
+            elif re.search(REPOSITORY, path[len(top) :]) and not self._tops[top]:
                 yield f"{shown} is in .git"
             elif path.startswith(hidden := os.path.realpath(os.path.expanduser("~")) + "/.") and len(top) < len(hidden):
                 yield f"{shown} is hidden in your home directory"

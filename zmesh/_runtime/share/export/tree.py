@@ -19,7 +19,7 @@ from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.export.identities import Identities
 from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, is_below, matched_form, shown
-from zmesh._runtime.share.settings import Share, rules_of
+from zmesh._runtime.share.settings import REPOSITORY, Share, is_secret, rules_of
 from zmesh._system import exports
 from zmesh.exceptions import ConfigError
 
@@ -29,8 +29,7 @@ ENTERED_MAX = 16
 VISIBLE_MAX = 1000
 _NO_NAMES = frozenset((b"", b".", b".."))
 _IGNORE_FILE = IGNORE_FILES[0]
-_REPOSITORY = re.compile(rb"/\.git(?=/|\Z)", re.IGNORECASE)
-_SECRET = re.compile(rb"/\.env(\.[^/]*)?\Z")
+_REPOSITORY = re.compile(REPOSITORY.encode())
 _CHANGES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _WALK = exports.SEARCH | os.O_DIRECTORY | os.O_NOFOLLOW
 
@@ -208,7 +207,7 @@ class Tree:
         except (OSError, ConfigError) as error:
             problem = str(error).removeprefix("runtime_env: ")
             raise ExplainedError(errno.EIO, f"{shown(path)} cannot be shared: {problem}", fails_task=True) from None
-        if is_ignored and _SECRET.search(path) and not self._share.is_named(os.fsdecode(path)):
+        if is_ignored and is_secret(os.fsdecode(path)) and not self._share.is_named(os.fsdecode(path)):
             return f"it may hold secrets. To share it, add {shown(os.path.dirname(path))} to {SHARE_VARIABLE}"
         return f"{_IGNORE_FILE} lists it" if is_ignored else self._withheld.get(path, "")
 
