@@ -1,5 +1,6 @@
 """Runs the examples in the documentation, and checks its links and generated pages."""
 
+import ast
 import contextlib
 import doctest
 import importlib.util
@@ -154,24 +155,23 @@ def test_the_glossary_defines_each_term_once() -> None:
     assert [term for term, count in counts.items() if count > 1] == []
 
 
-ENGINE_PACKAGES = [
-    path.parent
-    for path in sorted(ROOT.glob("zmesh/_core/*/__init__.py")) + sorted(ROOT.glob("zmesh/_runtime/*/__init__.py"))
-]
 DESIGN_PAGES = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")]
 
 
-@pytest.mark.parametrize("package", ENGINE_PACKAGES, ids=lambda package: f"{package.parent.name}/{package.name}")
-def test_each_package_has_a_design_page(package: pathlib.Path) -> None:
-    """The package's `__init__.py` names the page, and the page names the package."""
-    (page,) = re.findall(r"docs/internals/\w+\.md", (package / "__init__.py").read_text())
-    assert f"`{package.relative_to(ROOT)}/`" in (ROOT / page).read_text()
+@pytest.mark.parametrize("layer", ["_core", "_runtime"])
+def test_the_overview_lists_each_package_of_the_engine(layer: str) -> None:
+    overview = (ROOT / "docs/internals/architecture.md").read_text()
+    table = overview.split(f"| package in `zmesh/{layer}/`")[1].split("\n\n")[0]
+    packages = [path.parent.name for path in ROOT.glob(f"zmesh/{layer}/*/__init__.py")]
+    assert sorted(re.findall(r"^\| `(\w+)`", table, re.MULTILINE)) == sorted(packages)
 
 
 def test_the_overview_links_each_design_page() -> None:
     overview = (ROOT / "docs/internals/architecture.md").read_text()
+    navigation = (ROOT / "docs/internals/index.md").read_text().splitlines()
     for page in DESIGN_PAGES:
         assert f"({page.name})" in overview, page.name
+        assert page.stem in navigation, page.name
 
 
 @pytest.mark.parametrize("page", [ROOT / "docs/internals/architecture.md", *DESIGN_PAGES], ids=lambda page: page.stem)
@@ -179,8 +179,16 @@ def test_constants_and_files_that_the_design_names_exist(page: pathlib.Path) -> 
     text = page.read_text()
     for name in re.findall(r"\b[A-Z]+(?:_[A-Z]+)*_(?:S|AT|MAX|MIN|BYTES|ABOVE|MS|TRIES)\b", text):
         assert re.search(rf"\b{name}\b", CODE), name
-    for name in re.findall(r"`((?:zmesh|tests|perf)/[\w/]+(?:\.py)?)`", text):
+    for name in re.findall(r"`((?:zmesh|cli|tests|perf)/[\w/]+(?:\.py)?)`", text):
         assert (ROOT / name).exists(), name
+
+
+def test_the_modules_that_package_docstrings_name_exist() -> None:
+    modules = [f"/{path.relative_to(ROOT)}" for top in ("zmesh", "tests") for path in ROOT.glob(f"{top}/**/*.py")]
+    for path in ROOT.glob("zmesh/**/__init__.py"):
+        docstring = ast.get_docstring(ast.parse(path.read_text())) or ""
+        for name in re.findall(r"[\w/]+\.py\b", docstring):
+            assert any(module.endswith(f"/{name}") for module in modules), f"{path}: {name}"
 
 
 def test_readme_gives_one_line_to_try_it_and_one_to_test_it() -> None:

@@ -2,6 +2,9 @@
 
 That Python is a virtual environment with the packages of this one, which imports like_macos.py when it starts. So every
 process that zmesh or a test starts from it is emulated too, whatever its environment variables.
+
+It lacks the names and system calls that only Linux has, may open 256 files, and hides /proc from zmesh. This needs
+libseccomp. linux_only.py lists the tests that cannot pass in it.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Importing this module makes a Python process on Linux resemble one on macOS. See emulation.py.
 
-It removes what macOS lacks, and imitates the differences that docs/internals/system.md lists. The imitations follow our
+It removes what macOS lacks, and imitates the differences that zmesh/_system/posix.py lists. The imitations follow our
 reading of Apple's sources: they show that zmesh needs nothing else, not that a Mac behaves in this way. `sys.platform`
 stays "linux", since NumPy, pyzmq and psutil are builds for Linux. They and the tests may read /proc; zmesh may not.
 """

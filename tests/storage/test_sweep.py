@@ -2,6 +2,9 @@
 
 Version 1 is written without faults, and version 2 with one. Then a version between them must open whole, and it must be
 version 2 if the write reported success. The neighbours must be unchanged, and version 3 must be writable.
+
+SQLite and Arrow's local file system fail by statement and by method, not by system call. Power failures are not
+simulated here. The disk calls of Tune and Train are sampled unless ZMESH_FAULTS=all is set.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""What jobs and `zmesh leftovers` need from the runtime for their files. See docs/internals/jobs.md."""
+"""What jobs and `zmesh leftovers` need from the runtime for their files."""
 
 import contextlib
 import os

@@ -1,7 +1,10 @@
 """Everything that differs between operating systems. No other package reads /proc or names a call that only one has.
 
 `linux.py` and `posix.py` define the same names, and this package exports those of one of them. `linux.py` documents
-what each name is for, `posix.py` only how it differs. See docs/internals/system.md.
+what each name is for, `posix.py` only how it differs.
+
+One of the two is chosen on import. On Linux, the calls of a round trip are aliases of the functions in `os`, so they
+cost no wrapper. tests/portable/test_seam.py checks that other packages use nothing specific to one system.
 """
 
 import os

@@ -1,7 +1,20 @@
 """The portable implementation of `zmesh._system`, for macOS: POSIX, kqueue, and psutil for other processes.
 
-`linux.py` says what each name is for; the docstrings here say only what differs. docs/internals/system.md lists the
-manual page or source file behind each choice, and docs/start/platforms.md the differences for users.
+`linux.py` says what each name is for; the docstrings here say only what differs. docs/start/platforms.md lists the
+differences for users.
+
+The choices follow the manual pages of macOS, and these files below bsd/ in Apple's xnu-11417.101.15:
+
+    kern/posix_shm.c                          objects of `shm_open` cannot be read, resized or mapped privately
+    kern/sys_pipe.c                           FIONREAD is 0 at the write end of a pipe
+    kern/sys_generic.c                        `poll` reports a hang-up only if an event was requested
+    kern/kern_event.c, kern/kern_descrip.c    a kqueue cannot be inherited or sent, and cannot watch a zombie
+    kern/kern_sig.c                           `kill` succeeds for a zombie, but `killpg` fails with EPERM
+    kern/uipc_proto.c, kern/uipc_usrreq.c     Unix sockets have small buffers and no SOCK_SEQPACKET; `unp_gc` discards
+                                              the input of a socket that only a message refers to
+    kern/uipc_socket.c                        descriptors that do not fit give EMSGSIZE, in sending and in receiving
+    kern/kern_sysctl.c                        the environment of Apple's programs is hidden; `kern.bootsessionuuid`
+    sys/un.h, sys/ucred.h, sys/syslimits.h    the length of a socket's path, `struct xucred`, and OPEN_MAX
 """
 
 import contextlib

@@ -3,7 +3,7 @@
 *Published* messages (Heartbeat, News) go to all subscribers of the sender. *Unicast* messages (all others, and also
 News) go to one node. Either kind may be lost silently. Each message begins with the IDs of its mesh and its sender, so
 that a reused port or a foreign mesh is detected. Rows and load reports are validated here (`parse_row`, `parse_load`)
-and interpreted in _core/members/membership.py. docs/internals/gossip.md explains the protocol.
+and interpreted in _core/members/membership.py. docs/internals/membership.md explains the protocol.
 """
 
 import dataclasses

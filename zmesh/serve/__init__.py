@@ -5,7 +5,7 @@ For example::
     from zmesh import serve
     serve.run(app, num_replicas=4)
 
-See the guide (docs/libraries/serve.md) and the design page (docs/internals/serve.md).
+See the guide (docs/libraries/serve.md).
 
 Source: the documentation of Ray Serve, for the names and their meaning.
 """

@@ -4,6 +4,8 @@ Each name has a *home*, a live node chosen by rendezvous hashing. The home decid
 not replicated: after a membership change, each node reports its own actors' names to their new homes. A new home
 therefore waits SETTLE_S seconds before reporting an unknown name as free. Placement groups have their own namespace,
 and their coordinator registers their names.
+
+Replicas would give immediate replies after a failure, but a stale one would bring back the name of a dead actor.
 """
 
 from collections.abc import Callable

@@ -1,1 +1,1 @@
-"""Membership: which nodes are in the mesh, learned by gossip. See docs/internals/members.md."""
+"""Membership: which nodes are in the mesh, learned by gossip. See docs/internals/membership.md."""

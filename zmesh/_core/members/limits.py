@@ -1,6 +1,6 @@
 """The parameters of the membership protocol, with their sources.
 
-docs/internals/gossip.md explains how they relate to each other.
+docs/internals/membership.md explains how they relate to each other.
 """
 
 from zmesh._base.dataclass import dataclass

@@ -4,7 +4,7 @@ Changes are flooded: a node republishes each update the first time that it sees 
 updates that PUB/SUB drops. A join request is sent directly, because a new node has no subscribers yet. A member is
 declared dead after silence, an unanswered ping and a suspicion timeout. The member can refute the suspicion by
 announcing a higher incarnation, even after it has been declared dead. Every message is validated first, and dropped if
-it is malformed. docs/internals/gossip.md explains the protocol.
+it is malformed. docs/internals/membership.md explains the protocol.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, arXiv 1707.00788; memberlist and Serf of HashiCorp for constants and repair.
 """

@@ -11,6 +11,9 @@ impossible, it is deleted at once.
 A departing node hands two kinds of data over to other nodes: objects that other hosts reference, and replicas whose
 home node is gone.
 
+A fixed expiry would lose replicas that a suspended process still needs. Asking every process would add a whole
+protocol, only to save some memory after a host failure.
+
 Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """
 

@@ -1,4 +1,16 @@
 """Takes each task from `.remote()` to exactly one outcome. Covers work stealing, retries, streams and lineage.
 
-See docs/internals/tasks.md.
+docs/internals/scheduling.md gives an overview. These rules span several modules:
+
+- A function that has never run is sent alone. So is a retry, or a task with `max_retries=0` or a timeout: its worker's
+  death then affects no other task, and its timeout can start when it is sent.
+- Failing hosts are filtered at the front of the one queue. A separate queue for retries would wait until the main one
+  is empty, because remote nodes do not preempt workers within a program.
+- A Demand names the hosts at which tasks wait without workers. Those workers are requested in addition to the usual
+  number, so that others can steal the tasks if such a host refuses or is suspended.
+- A placement can be undone. If a worker is idle, the owner recalls a task that waits in another worker for a transfer
+  or behind a long task. The transfer continues, and its copy is cached.
+- Refs inside arguments count as inputs of a task. It may not read them, so they never attract later tasks to its host.
+- An actor is placed near its inputs only while that host has a CPU for each of the program's actors. Otherwise actors
+  that reserve nothing would all gather on one host.
 """

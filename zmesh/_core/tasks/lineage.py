@@ -9,6 +9,10 @@ needed. A record does not keep its inputs alive: a freed input is recomputed too
 inputs created by `put` cannot be recomputed, so a rerun is possible only while they are still referenced. Reruns and
 ordinary retries share the limit max_retries. _core/objects/locations.py requests the reconstruction.
 
+A small result always travels to its owner, where the death of no other host can affect it. That costs bandwidth, but a
+rerun could change a value that other tasks have read. A reconstructed object keeps its ID, and copies from the first
+run remain valid. Its old segment is never reused, in case it was not lost after all.
+
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
 

@@ -4,6 +4,9 @@ A SPREAD task is assigned a host at the time of queueing. The task goes into a q
 serve, so placement depends on neither data locality nor worker speed. The assignment is only a preference: tasks are
 reassigned if their host has no capacity, or if they wait while other hosts are idle. An actor cannot move once it has
 been created. A queued actor is therefore not reassigned as long as its host is still creating actors from that queue.
+
+Dividing the requested workers among the hosts would not spread sequential calls, because the worker of the previous
+call always asks first.
 """
 
 from bisect import bisect_right

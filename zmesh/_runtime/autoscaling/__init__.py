@@ -1,1 +1,1 @@
-"""Shell commands that start and stop hosts, or detect their preemption. See docs/internals/autoscaling.md."""
+"""Shell commands that start and stop hosts, or detect their preemption."""

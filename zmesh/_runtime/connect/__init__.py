@@ -1,1 +1,1 @@
-"""Implements `zmesh.init()`: finds or starts a node, and connects to it. See docs/internals/session.md."""
+"""Implements `zmesh.init()`: finds or starts a node, and connects to it."""

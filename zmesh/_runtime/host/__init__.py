@@ -1,4 +1,1 @@
-"""Access to the local machine: resources, run directories, processes and file descriptors.
-
-See docs/internals/host.md.
-"""
+"""Access to the local machine: resources, run directories, processes and file descriptors."""

@@ -1,1 +1,1 @@
-"""Task run recording, worker profiling and debugging, and monitoring queries. See docs/internals/monitoring.md."""
+"""Task run recording, worker profiling and debugging, and monitoring queries."""

@@ -8,7 +8,7 @@ control uses credits instead of high-water marks. The sockets are not thread-saf
 A message is one frame. Messages to and from other hosts go through the node. Each such message is preceded by a frame
 that contains the PeerID of the receiver or sender.
 
-Source: pitfalls and settings in docs/internals/network.md.
+The docstring of this package explains the socket settings.
 """
 
 import contextlib

@@ -8,7 +8,7 @@ Each bound socket has the server key of the mesh and a ZAP domain. Each connecti
 decides which keys may connect. The sockets are used only from the event loop thread, and never block. A message to a
 disconnected node is dropped, because _core/links/reliable_link.py retransmits it.
 
-Source: docs/internals/network.md explains the socket settings.
+The docstring of this package explains the socket settings.
 """
 
 import contextlib

@@ -1,1 +1,1 @@
-"""What workers inherit from their driver: directory, environment variables, modules. See docs/internals/host.md."""
+"""What workers inherit from their driver: directory, environment variables, modules."""

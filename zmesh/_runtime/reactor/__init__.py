@@ -1,1 +1,1 @@
-"""Runs a client's state machine and socket I/O in whichever thread is waiting. See docs/internals/session.md."""
+"""Runs a client's state machine and socket I/O in whichever thread is waiting."""

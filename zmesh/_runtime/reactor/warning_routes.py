@@ -1,4 +1,7 @@
-"""Where `warn` sends the warnings of drivers and workers; see "Warnings" in docs/internals/protocol.md."""
+"""Where `warn` sends the warnings of drivers and workers.
+
+A worker sends a warning both through its node and ahead of its results, and the driver logs the first copy.
+"""
 
 import contextlib
 import os

@@ -8,7 +8,7 @@ is reused or dropped, and serialization.py defines the layout of a value in a se
 several times as long as copying the data, so a producer keeps its segments ("slabs") mapped and reuses them by size
 class, and readers cache their mappings.
 
-Sources: "Segments are reused" in docs/internals/segments.md; memfd_create(2), unix(7).
+Sources: memfd_create(2), unix(7).
 """
 
 import errno

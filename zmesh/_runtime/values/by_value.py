@@ -2,7 +2,7 @@
 
 cloudpickle does most of the work. This module records what was captured (change_detection.py), completes classes
 (classes.py), and gives functions and classes of `__main__` the same names in the worker (definitions.py). Cached
-functions arrive with an empty cache. docs/internals/values.md explains how these modules work together to give tasks
+functions arrive with an empty cache. The package's docstring explains how these modules work together to give tasks
 the current values of the script's variables.
 
 Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__

@@ -7,7 +7,7 @@ writable views of private memory. _runtime/store manages the segments, and _core
     inline    the pickle stream itself (starts with 0x80), or a header (starts with 0x00), the stream, the buffers
     segment   a header, the stream, the buffers
 
-Source: PEP 574 (out-of-band data); sizes and speeds in docs/internals/segments.md.
+Source: PEP 574 (out-of-band data).
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Forwarding the output of workers to the driver; see "Output" in docs/internals/protocol.md."""
+"""Forwarding the output of workers to the driver; see _core/output/."""
 
 from typing import Annotated
 

@@ -1,7 +1,7 @@
 """Chooses the modules that each host imports once, before it forks the workers of a plan.
 
 The choice only affects time and memory: a worker imports whatever it lacks, and a module that is not installed is
-ignored. See docs/internals/data-imports.md.
+ignored.
 """
 
 import sys

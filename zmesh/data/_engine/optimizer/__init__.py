@@ -1,4 +1,9 @@
-"""Fuses the steps of a plan into chains, each of which runs in one task."""
+"""Fuses the steps of a plan into chains, each of which runs in one task.
+
+Only conditions that cannot fail move across a join, because a cast or a division might raise on a row that the join
+would have dropped. The large side of a join is streamed only if all its tables have one schema, because it cannot be
+widened in advance.
+"""
 
 from dataclasses import dataclass, replace
 
