@@ -55,6 +55,19 @@ def test_an_outage_does_not_cut_a_file_short(slow_lab):
     assert (process.returncode, (process.directory / "state").stat().st_size) == (0, 3_000_000), errors
 
 
+def test_exit_waits_for_a_file_whose_opening_is_queued_behind_other_writes():
+    program = """
+    def start(name):
+        threading.Thread(target=Path(name).write_bytes, args=[os.urandom(1_000_000)]).start()
+    others = [Model.options(num_cpus=0).remote() for _ in range(2)]
+    run(lambda: setattr(sys, "at_shutdown", lambda: write("last", "words")))
+    zmesh.get([other.run.remote(start, f"other{n}") for n, other in enumerate(others)])
+    """
+    with Machines(FULL, rate=150e3) as lab:
+        finish(process := lab.program(SAVER + program))
+        assert (process.directory / "last").read_text() == "words"
+
+
 def test_a_file_that_is_cut_short_fails_the_program(lab):
     program = """
     def save_slowly():

@@ -100,9 +100,10 @@ def test_files_of_two_disks_differ(lab):
 
 def test_a_host_keeps_nothing_readable(lab):
     program = """
-        write("small", "a token"), write("large", "a token" * 500_000), time.sleep(0.1)
+        token = "A TOKEN".lower()  # the source travels too
+        write("small", token), write("large", token * 500_000), time.sleep(0.1)
         for host in 1, 2:
-            assert on(host, read, "small") + on(host, read, "large") == "a token" * 500_001
+            assert on(host, read, "small") + on(host, read, "large") == token * 500_001
     """
     finish(lab.program(program))
     until(lambda: not any(map(lab.agents, range(3))))

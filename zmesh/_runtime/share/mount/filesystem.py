@@ -44,7 +44,9 @@ class FileSystem:
         self._kernel = kernel
         self._supervisor = supervisor
         self._reported: set[int] = set()  # the workers that the node knows to be waiting
-        files.workers.waiting = lambda: self._workers_of(self._waiting.values())
+        files.workers.waiting = lambda counts_reads: self._workers_of(
+            request for request in self._waiting.values() if counts_reads or request.opcode != fuse.READ
+        )
         self._nodes = nodes
         self._files = files
         self._waiting: dict[int, Request] = {}

@@ -29,14 +29,14 @@ class Workers:
     """The workers that have the status file open.
 
     Attributes:
-        waiting: Returns the PIDs of those that wait for the export.
+        waiting: Returns the PIDs of those that wait for the export. Its argument says whether reads count.
     """
 
     def __init__(
         self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering, listings: Listings
     ) -> None:
         self._listings = listings
-        self.waiting: Callable[[], set[int]] = set
+        self.waiting: Callable[[bool], set[int]] = lambda counts_reads: set()
         self._calls = calls
         self._kernel = kernel
         self._supervisor = supervisor
@@ -185,8 +185,8 @@ class Workers:
             files = [file for file in worker.files.values() if file.writer not in (0, spared_thread)]
             is_writing = bool(files) or self._calls.now < worker.changed_s + RECENT_S
             is_unconfirmed = worker.last_request is not None and not worker.last_request.is_done
-            is_waiting = is_unconfirmed or pid in self.waiting()
-            if not (is_writing or (is_waiting and worker.last_request is not None)):
+            is_waiting = is_unconfirmed or pid in self.waiting(worker.last_request is not None)
+            if not (is_writing or is_waiting):
                 break
             if own_s >= END_S or self._calls.now >= limit_s:
                 for file in files:
