@@ -36,12 +36,33 @@ def run(tmp_path_factory):
 
 
 PRELUDE = """
-import collections, configparser, dataclasses, logging, os, sqlite3, threading, types, numpy
+import collections, configparser, dataclasses, functools, logging, os, sqlite3, threading, types, numpy
 @dataclasses.dataclass
 class Settings:
     rate: int = 1
 class Guarded:
     def __init__(self): self.lock, self.rate = threading.Lock(), 1
+class Meta(type): pass
+def remembered(function):
+    seen = []
+    @functools.wraps(function)
+    def wrapper(*new):
+        seen.extend(new)
+        return seen, function(*new)
+    return wrapper
+class Counted:
+    def __init__(self, function): functools.update_wrapper(self, function); self.calls = 0
+    def __call__(self, step=0): self.calls += step; return self.calls
+def counter():
+    count = 0
+    def add(step):
+        nonlocal count
+        count += step
+        return add
+    return add, lambda: count
+def collect(seen, *new):
+    seen.extend(new)
+    return seen
 """
 # How a module defines a variable @, how it is read, and how it is changed to a number #.
 KINDS = [
@@ -61,6 +82,26 @@ KINDS = [
     ("@ = (dict(), 1)", "@", "@[0][#] = 1"),
     ("def @(): pass\n@.calls = 0", "@.calls", "@.calls += #"),
     ("def @(): return 1", "@()", "@ = lambda: #"),
+    ("def @(*new, seen=[]): return seen.extend(new) or seen", "@()", "@(#)", "@.__kwdefaults__['seen'] = [#]"),
+    (
+        "def @(n=0, seen={}): return seen.update({n: 1}) or sorted({0, *seen})",
+        "@()",
+        "@(#)",
+        "@.__defaults__ = 0, {#: 1}",
+    ),
+    ("@ = lambda *new, seen=[]: collect(seen, *new)", "@()", "@(#)"),
+    ("def @(*new, seen=[]): return collect(seen, *new)\n@ = remembered(@)", "@()", "@(#)"),
+    ("def @(*new, seen=[]): return collect(seen, *new)\n@ = functools.lru_cache(0)(@)", "@()", "@(#)"),
+    ("def @(): pass\n@ = Counted(@)", "@()", "@(#)"),
+    ("@ = counter()[0]", "(@(0) is @, @.__closure__[1].cell_contents)", "@(#)", "@ = counter()[0](#)"),
+    ("@ = functools.partial(collect, [])", "@()", "@(#)", "@ = functools.partial(collect, [#])"),
+    ("class @:\n    def __init__(self, *new, seen=[]): self.seen = collect(seen, *new)", "@().seen", "@(#)"),
+    (
+        "class @:\n    def add(*new, seen=[]): return collect(seen, *new)\n    add = staticmethod(add)",
+        "@.add()",
+        "@.add(#)",
+    ),
+    ("class @(metaclass=Meta):\n    seen = []", "@.seen", "@.seen.append(#)"),
     ("@ = logging.getLogger('@')", "@.name", "@ = logging.getLogger('n#')"),
 ]
 
@@ -90,7 +131,11 @@ def generate(seed):
         modules[module] += f"def {function}():\n    global {name}\n    {statement.replace('@', name)}\n"
         return f"{module}.{function}()"
 
-    lines = ["import logging, types, near, far, lazy", "def task(n): return near.task(n)"]
+    lines = [
+        "import logging, types, near, far, lazy",
+        "from far import collect, counter",
+        "def task(n): return near.task(n)",
+    ]
     for _ in range(4):
         lines += [change() for _ in range(10)]
         lines += ["def start():", f"    {change()}", f"    {change()}"]
@@ -126,6 +171,28 @@ with Pool(1) as pool: print(pool.apply(task))
         "late": "import base\nDOUBLE = 2 * base.SIZE",
     }
     assert run("zmesh", script, **modules) == run("fork", script, **modules)
+
+
+def test_the_state_in_functions_is_inherited_and_stays_shared(run):
+    script = """
+import state
+state.add(2), state.default(3), state.SEEN.append(4), state.Point().seen.append(5)
+def task():
+    state.add(10), state.default(6)
+    return state.read(), state.default(), state.SEEN, state.is_missing(), state.Point()
+with Pool(1) as pool: print(pool.apply(task), pool.apply(task))
+"""
+    state = """
+add, read = counter()
+SEEN, MISSING = [], object()
+def default(*new, seen=SEEN): return collect(seen, *new)
+def is_missing(value=MISSING): return value is MISSING
+@dataclasses.dataclass(frozen=True)
+class Point:
+    x: int = 1
+    seen: list = dataclasses.field(default_factory=list)
+"""
+    assert run("zmesh", script, state=PRELUDE + state) == run("fork", script, state=PRELUDE + state)
 
 
 def test_what_the_import_computes_is_the_programs(run):

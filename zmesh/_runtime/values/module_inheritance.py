@@ -21,7 +21,16 @@ from typing import Any
 
 from zmesh._runtime.program.warning_filters import repeating_imports
 from zmesh._runtime.values.main_module import PLAIN
-from zmesh._runtime.values.module_state import DEPTH_MAX, ModuleState, Variable, dumps, is_immutable, parts_of
+from zmesh._runtime.values.module_state import (
+    DEPTH_MAX,
+    ModuleState,
+    Variable,
+    assign,
+    dumps,
+    is_immutable,
+    origin_of,
+    parts_of,
+)
 from zmesh.exceptions import SerializationError
 
 _ABSENT = object()
@@ -119,12 +128,14 @@ class Heir:
             own = parts_of(owner).get(key, _ABSENT)
             if variable.identity in self._objects:
                 if own is not self._objects[variable.identity]:
-                    _assign(owner, key, self._objects[variable.identity])
-            elif variable.parts is None:
+                    assign(owner, key, self._objects[variable.identity])
+            elif variable.parts is None or (variable.data is not None and not self._is_counterpart(own, variable)):
                 self._update(owner, key, variable)
             elif own is not _ABSENT and type(own) not in PLAIN:
                 if variable.parts and self._is_claimed(own):
-                    _assign(owner, key, own := copy.copy(own))
+                    assign(owner, key, own := copy.copy(own))
+                if variable.identity:
+                    self._objects[variable.identity] = own  # its parts may refer to it
                 self._update_all(own, variable.parts)
             if variable.identity and key in parts_of(owner) and type(parts_of(owner)[key]) not in PLAIN:
                 self._objects.setdefault(variable.identity, parts_of(owner)[key])
@@ -147,13 +158,17 @@ class Heir:
             return
         self._keep_paths(own, new, DEPTH_MAX)
         if not _copy_into(own, new):
-            _assign(owner, key, new)
+            assign(owner, key, new)
         if type(new) is list:
             self._lists.append(parts_of(owner)[key])
 
+    def _is_counterpart(self, own: Any, function: Variable) -> bool:
+        """Return whether a function is updated in place, which keeps the cells that it shares with others."""
+        return origin_of(own) == function.origin and not self._is_claimed(own)
+
     def _is_claimed(self, own: Any) -> bool:
         """Return whether an object stands for another one of the driver, where one of two aliases was reassigned."""
-        return id(own) in map(id, self._objects.values()) and not is_immutable(own)
+        return not is_immutable(own) and id(own) in map(id, self._objects.values())
 
     def _is_same(self, own: Any, new: Any) -> bool:
         theirs = type(own) is type(new) and dumps(new, [], self._normalize)
@@ -179,13 +194,6 @@ class Heir:
                     self._keep_paths(ours[key], theirs[key], depth - 1)
                 elif ours[key] != theirs[key] and self._is_same(ours[key], theirs[key]):
                     (new if type(new) is list else theirs)[key] = ours[key]
-
-
-def _assign(owner: Any, key: Any, value: Any) -> None:
-    if isinstance(owner, type):
-        setattr(owner, key, value)
-    else:
-        parts_of(owner)[key] = value
 
 
 def _copy_into(own: Any, new: Any) -> bool:

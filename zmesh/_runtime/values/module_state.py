@@ -3,8 +3,8 @@
 The rule: a worker imports a module itself, and then takes the program's value of every variable that can be copied.
 """
 
-import abc
 import contextlib
+import functools
 import importlib
 import io
 import itertools
@@ -27,6 +27,7 @@ from zmesh._runtime.values.state import THREAD
 DEPTH_MAX = 3  # how deeply a value that cannot be pickled is split into its items or attributes
 PARTS_MAX = 1000  # a value with more items is not split
 
+_PASSIVE = ("builtins", "abc", "typing")  # the modules of the metaclasses that leave attributes alone
 _LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 
 
@@ -37,6 +38,7 @@ class Variable(NamedTuple):
     data: Any = None  # the pickle, or what stands for it; None if there is none
     checksum: int = 0
     parts: "dict[Any, Variable] | None" = None  # of a definition, or of a value that cannot be pickled as a whole
+    origin: Any = None  # of a lambda or closure: its `parts` apply to a function with this `origin_of`
 
 
 class ModuleState(NamedTuple):
@@ -48,8 +50,53 @@ class ModuleState(NamedTuple):
 
 
 def parts_of(value: Any) -> Any:
-    """Return the mapping that holds a value's items or attributes, which is empty if there is none."""
-    return value if issubclass(type(value), dict) else vars(value) if type(value).__dictoffset__ else {}
+    """Return a mapping with a value's items or attributes, which is empty if there are none. Change it with `assign`.
+
+    Those of a function include its defaults, as "NAME=", and the variables of its closure, as "nonlocal NAME".
+    """
+    cls = type(value)
+    if cls is types.FunctionType:
+        defaults = _defaults_of(value) | (value.__kwdefaults__ or {})
+        cells = {key: cell.cell_contents for key, cell in _cells_of(value).items() if cell != types.CellType()}
+        return vars(value) | {f"{name}=": default for name, default in defaults.items()} | cells
+    if cls in (staticmethod, classmethod, property):
+        return {"__wrapped__": value.fget if cls is property else value.__func__}
+    return value if issubclass(cls, dict) else vars(value) if cls.__dictoffset__ else {}
+
+
+def assign(owner: Any, key: Any, value: Any) -> None:
+    """Set one of the `parts_of` an object."""
+    if isinstance(owner, type):
+        setattr(owner, key, value)
+    elif type(owner) is not types.FunctionType:
+        parts_of(owner)[key] = value
+    elif key in (cells := _cells_of(owner)):
+        cells[key].cell_contents = value
+    elif not key.endswith("="):
+        vars(owner)[key] = value
+    elif key[:-1] in owner.__code__.co_varnames[: owner.__code__.co_argcount]:
+        owner.__defaults__ = tuple(reversed((_defaults_of(owner) | {key[:-1]: value}).values()))
+    else:
+        owner.__kwdefaults__ = (owner.__kwdefaults__ or {}) | {key[:-1]: value}
+
+
+def _defaults_of(function: types.FunctionType) -> dict[str, Any]:
+    """Return the defaults of the positional parameters, last first."""
+    names = function.__code__.co_varnames[: function.__code__.co_argcount]
+    return dict(zip(reversed(names), reversed(function.__defaults__ or ()), strict=False))
+
+
+def _cells_of(function: types.FunctionType) -> dict[str, types.CellType]:
+    names = (f"nonlocal {name}" for name in function.__code__.co_freevars)
+    return dict(zip(names, function.__closure__ or (), strict=True))
+
+
+def origin_of(value: Any) -> Any:
+    """Return what is equal for functions from one place in the source, or None for other values."""
+    if type(value) is not types.FunctionType:
+        return None
+    code = value.__code__
+    return value.__globals__.get("__name__"), code.co_qualname, [*code.co_positions()]
 
 
 def is_immutable(value: Any) -> bool:
@@ -121,6 +168,7 @@ class Recorder:
         ]
         self._of_libraries = set(map(id, itertools.chain.from_iterable(libraries)))
         self._pickled: dict[int, tuple[Any, Variable]] = {}  # by id(); the value keeps that from being reused
+        self._functions: dict[types.FunctionType, dict[Any, Variable]] = {}  # the parts of each
 
     def modules(self) -> Iterator[tuple[str, ModuleState]]:
         """Yield the name and state of each module that workers can import."""
@@ -136,28 +184,66 @@ class Recorder:
     def _record_all(self, values: Mapping[Any, Any], module: str, depth: int) -> dict[Any, Variable]:
         variables = {}
         for key, value in list(values.items()):
-            if type(key) in PLAIN and not str(key).startswith(("__", "_abc_")):
+            is_special = str(key).startswith(("__", "_abc_")) and key != "__wrapped__"
+            if type(key) in PLAIN and (not is_special or self._has_own_code(value)):
                 with contextlib.suppress(AttributeError, RuntimeError, TypeError):  # a proxy without a target
                     if variable := self._record(key, value, module, depth):
                         variables[key] = variable
         return variables
 
+    def _has_own_code(self, value: Any) -> bool:
+        return type(value) is types.FunctionType and value.__globals__.get("__name__") in self._modules
+
     def _record(self, key: Any, value: Any, module: str, depth: int) -> Variable | None:
         cls = type(value)
         is_definition = issubclass(cls, type | types.FunctionType)
-        if is_definition and (value.__module__, value.__name__) == (module, key):
-            # Another metaclass, such as that of an enum or a database model, manages all but the plain attributes.
-            is_managed = cls not in (type, abc.ABCMeta, types.FunctionType)
-            attributes = {name: part for name, part in vars(value).items() if not is_managed or type(part) in PLAIN}
+        is_named = is_definition and (value.__module__, value.__name__) == (module, key)
+        if cls is types.FunctionType and (self._has_own_code(value) or value.__module__ in self._modules):
+            parts = self._record_function(value, module)
+            if is_named:
+                return Variable(id(value), parts=parts) if parts else None
+            whole = self._record_value(value, module, 0)
+            return whole._replace(parts=parts, origin=origin_of(value))
+        if is_named:
+            # A library's metaclass, such as that of an enum or a database model, manages all but the plain attributes.
+            is_managed = any(base.__module__ not in (*_PASSIVE, *self._modules) for base in cls.__mro__)
+            attributes = {
+                name: part
+                for name, part in vars(value).items()
+                if not is_managed or type(part) in PLAIN or (self._has_own_code(part) and part.__name__ == name)
+            }
             parts = self._record_all(attributes, module, depth - 1) if depth else {}
             return Variable(0, parts=parts) if parts else None
         if issubclass(cls, types.ModuleType):
             if value.__name__ == f"{module}.{key}":
                 return None  # the worker may never import this submodule
         elif not is_definition:
-            is_wrapper = hasattr(cls, "__get__") or "__wrapped__" in parts_of(value)
-            if is_wrapper or (id(value) in self._of_libraries and not is_immutable(value)):
+            if id(value) in self._of_libraries and not is_immutable(value):
                 return None
+            if cls is not functools.partial and (hasattr(cls, "__get__") or "__wrapped__" in parts_of(value)):
+                return self._record_wrapper(value, module, depth)
+        return self._record_value(value, module, depth)
+
+    def _record_function(self, function: types.FunctionType, module: str) -> dict[Any, Variable]:
+        """Return the parts of one of the program's functions, or of a library's wrapper around one."""
+        if function not in self._functions:
+            parts = self._functions.setdefault(function, {})  # it may refer to itself
+            values = parts_of(function) if self._has_own_code(function) else vars(function)
+            parts |= self._record_all(values, module, DEPTH_MAX - 1)
+        return self._functions[function]
+
+    def _record_wrapper(self, wrapper: Any, module: str, depth: int) -> Variable | None:
+        """Record a decorator's object or a descriptor. If its class is a library's, only the function in it counts."""
+        values = parts_of(wrapper) if depth else {}
+        if type(wrapper).__module__ not in self._modules:
+            wrapped = values.get("__wrapped__")
+            is_own = callable(wrapped) and getattr(wrapped, "__module__", None) in self._modules
+            values = {"__wrapped__": wrapped} if is_own and not isinstance(wrapped, type) else {}
+        parts = self._record_all(values, module, depth - 1)
+        return Variable(id(wrapper), parts=parts) if parts else None
+
+    def _record_value(self, value: Any, module: str, depth: int) -> Variable:
+        cls = type(value)
         if id(value) not in self._pickled:
             data = dumps(value, self.refs)
             if data is None:
