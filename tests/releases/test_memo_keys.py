@@ -63,7 +63,13 @@ def test_the_results_of_0_5_0_for_datasets_are_found(release, source, tmp_path):
     before = run(tmp_path, release, "memo_datasets.py", source)
     after = run(tmp_path, "", "memo_datasets.py", source)
     assert len(before) > 40
-    assert_found(before, after)
+    # 0.5.0 has read dates in JSON as timestamps.
+    of_json = {case for case in before if case.startswith("json") or source == "json"} - {
+        "chain",
+        "hashed in the worker",
+    }
+    assert not of_json & {case for case in before if before[case] == after[case]}
+    assert_found({case: before[case] for case in before.keys() - of_json}, after)
     assert len(set(after.values())) == len(after), "different datasets have shared a result"
 
 

@@ -22,6 +22,7 @@ CONTENT_BYTES_MAX = 64 << 20  # local files that are larger in total are identif
 _CACHED_FILES_MAX = 1 << 16
 _READ_BYTES = 8 << 20
 _STORE_RESOLUTION_S = 1.0  # S3 rounds modification times down to seconds
+_REVISED = {"read_json": "read_json, keeping strings"}  # new names in keys, for calls whose rows have changed
 
 
 def describe_recipe(recipe: Recipe) -> list[Any]:
@@ -39,7 +40,8 @@ def describe_recipe(recipe: Recipe) -> list[Any]:
             ]
         else:
             positional = [*args]
-        described.append([name, inputs, positional, [[key, _ordered(kwargs[key])] for key in sorted(kwargs)]])
+        named = [[key, _ordered(kwargs[key])] for key in sorted(kwargs)]
+        described.append([_REVISED.get(name, name), inputs, positional, named])
     return described
 
 
