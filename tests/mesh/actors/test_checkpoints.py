@@ -2,7 +2,9 @@
 
 import os
 import pathlib
+import re
 import signal
+import threading
 
 import pytest
 
@@ -113,3 +115,23 @@ def test_a_restart_gives_up_on_checkpoint_storage_that_stays_down(tmp_path, monk
         )
     assert sum(waits) == checkpoints.RESTORE_TIMEOUT_S
     assert caplog.text.count("retrying") == 1
+
+
+@pytest.mark.expects_warnings("actors.state_not_saved")
+def test_an_actor_does_not_resume_from_before_a_state_that_could_not_be_pickled(tmp_path):
+    def start():
+        saver = checkpoints.Checkpoints(actor := Counter(), store, "counter", 1, is_persistent=True, is_sequential=True)
+        saver.restore()
+        return actor, saver
+
+    store = Store(tmp_path)
+    actor, saver = start()
+    for actor.count in threading.Lock(), 1:
+        saver.save()
+    assert start()[0].count == 1
+    actor.count = threading.Lock()
+    saver.finish()
+    with pytest.raises(ConfigError, match=r"state of counter is lost.*lock") as caught:
+        start()
+    store.delete(re.search(r"delete\('(.*)'\)", str(caught.value))[1])
+    assert start()[0].count == 1

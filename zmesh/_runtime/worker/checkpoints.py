@@ -3,11 +3,14 @@
 The actor class defines what is saved. `__zmesh_save__()` returns the state, and `__zmesh_restore__(state)` restores it.
 """
 
+import contextlib
+import zlib
 from math import inf
 from time import monotonic, sleep
 from typing import Any
 
 from zmesh._base.log import warn
+from zmesh.exceptions import ConfigError
 
 DRAIN_INTERVAL_S = 1.0  # a concurrent actor is saved at least this often while its host is being drained
 RETRY_S = 1.0  # minimum delay before retrying a checkpoint save or load after a storage error
@@ -39,6 +42,9 @@ class Checkpoints:
         self._instance = instance
         self._store = store
         self._name = name
+        # The entry that says why the checkpoint is out of date, while the state cannot be taken or pickled.
+        self._problem_name = f"unsaved-{zlib.crc32(ascii(name).encode()):08x}"
+        self._has_problem = False
         self._interval_s = interval_s
         self._is_persistent = is_persistent
         self._is_sequential = is_sequential
@@ -46,17 +52,27 @@ class Checkpoints:
         self.due = inf if is_sequential else self._saved_s + interval_s
 
     def restore(self, *, is_restart: bool = False) -> None:
-        """Restore the latest checkpoint, if there is one. Exceptions raised by `__zmesh_restore__` propagate."""
-        state = self._load(RESTORE_TIMEOUT_S if is_restart else 0.0)
+        """Restore the latest checkpoint, if there is one. Exceptions raised by `__zmesh_restore__` propagate.
+
+        Raises:
+            ConfigError: The previous actor has ended with a state that it could not take or pickle.
+        """
+        timeout_s = RESTORE_TIMEOUT_S if is_restart else 0.0
+        if (problem := self._load(self._problem_name, timeout_s)) is not _MISSING:
+            raise ConfigError(
+                f"the latest state of {self._name} is lost, because saving it raised {problem}. To start from the "
+                f"checkpoint before that, if there is one, call delete({self._problem_name!r}) on the actor's store"
+            )
+        state = self._load(self._name, timeout_s)
         if state is not _MISSING:
             self._instance.__zmesh_restore__(state)
 
-    def _load(self, timeout_s: float) -> Any:
-        """Load the checkpoint. Retry after storage errors, because an actor that fails to start is never restarted."""
+    def _load(self, name: str, timeout_s: float) -> Any:
+        """Load an entry. Retry after storage errors, because an actor that fails to start is never restarted."""
         deadline = monotonic() + timeout_s
         while True:
             try:
-                return self._store.load(self._name, _MISSING)
+                return self._store.load(name, _MISSING)
             except OSError as error:
                 if monotonic() >= deadline:
                     raise
@@ -76,6 +92,7 @@ class Checkpoints:
         delay_s = inf if self._is_sequential else self._interval_s
         try:
             self._store.save(self._name, self._instance.__zmesh_save__())
+            self._clear_problem()
         except Exception as error:
             warn(
                 "actors.state_not_saved",
@@ -85,8 +102,17 @@ class Checkpoints:
             # After a storage error, retry on a timer. An idle actor receives no call that would trigger another save.
             if isinstance(error, OSError):
                 delay_s = max(self._interval_s, RETRY_S)
+            elif not self._has_problem:
+                with contextlib.suppress(Exception):  # the store itself is unusable, which a restart finds too
+                    self._store.save(self._problem_name, repr(error))
+                    self._has_problem = True
         self._saved_s = monotonic()
         self.due = self._saved_s + delay_s
+
+    def _clear_problem(self) -> None:
+        if self._has_problem:
+            self._store.delete(self._problem_name)
+            self._has_problem = False
 
     def host_leaves(self) -> None:
         """Save a checkpoint and shorten the checkpoint interval, because this host is being drained.
@@ -103,5 +129,6 @@ class Checkpoints:
             return
         try:
             self._store.delete(self._name)
+            self._clear_problem()
         except Exception as error:  # the actor must still shut down
             warn("actors.state_not_deleted", f"the saved state of {self._name} was not deleted: {error!r}")
