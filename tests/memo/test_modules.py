@@ -97,6 +97,24 @@ def test_a_module_that_a_function_imports_is_not_imported_for_its_key(tmp_path, 
     assert len(set(digests)) == 3
 
 
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "importlib.import_module('plugins.rate')",
+        "import_module('plugins.rate')",
+        "import_module('.rate', package='plugins')",
+        "__import__('plugins.rate').rate",
+    ],
+)
+def test_a_module_that_is_imported_by_a_literal_name_is_in_the_key(tmp_path, expression):
+    program = "import importlib, zmesh; from importlib import import_module; zmesh.init(local=True)\n"
+    program += f"print(zmesh.get(zmesh.remote(memo='memo')(lambda: {expression}.RATE).remote()))"
+    (tmp_path / "plugins").mkdir()
+    for value in "1", "333":
+        (tmp_path / "plugins" / "rate.py").write_text(f"RATE = {value}")
+        assert subprocess.check_output([sys.executable, "-B", "-c", program], cwd=tmp_path, text=True).strip() == value
+
+
 EDITS_WHILE_RUNNING = """
 import pathlib, sys, zmesh
 

@@ -307,6 +307,7 @@ def _parts_of(value: Any) -> dict[str, Any]:
 def _used(function: types.FunctionType) -> dict[str, Any]:
     """Return {name: value} of the globals that a function reads, also those of other modules of the program."""
     names, attributes = _names(function.__code__)
+    passed_on = functools.cache(lambda: _passed_on(function.__code__))
     found: dict[str, Any] = {}
     seen: list[types.ModuleType] = []
     todo = [("", function.__globals__, names)]
@@ -319,7 +320,7 @@ def _used(function: types.FunctionType) -> dict[str, Any]:
                 found[before + name] = value
             elif is_user_module(value.__name__) and value not in seen:
                 seen.append(value)
-                is_whole = name in _passed_on(function.__code__)  # as to `getattr`
+                is_whole = name in passed_on()  # as to `getattr`
                 own = {one for one in vars(value) if is_whole and not one.startswith("__")}
                 todo.append((f"{before}{name}.", vars(value), attributes | own))
     return found

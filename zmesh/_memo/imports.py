@@ -72,18 +72,30 @@ def _without_lines(code: types.CodeType) -> Any:
 
 def _imported_names(code: types.CodeType, package: str | None) -> Iterator[str]:
     """Yield the names of the modules that code may import, with their packages, also in the functions inside it."""
-    instructions = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
-    for level, members, instruction in zip(instructions, instructions[1:], instructions[2:], strict=False):
-        if instruction.opname == "IMPORT_NAME":
-            with contextlib.suppress(ImportError):  # a relative import outside a package
-                name = importlib.util.resolve_name("." * level.argval + instruction.argval, package)
-                yield from (f"{name}.{member}" for member in members.argval or ())
-                while name:
-                    yield name
-                    name = name.rpartition(".")[0]
+    for name, anchor, members in _imports(code, package):
+        with contextlib.suppress(ImportError):  # a relative import outside a package
+            name = importlib.util.resolve_name(name, anchor).rstrip(".")
+            yield from (f"{name}.{member}" for member in members)
+            while name:
+                yield name
+                name = name.rpartition(".")[0]
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from _imported_names(constant, package)
+
+
+def _imports(code: types.CodeType, package: str | None) -> Iterator[tuple[str, str | None, tuple[str, ...]]]:
+    """Yield (name, its package, members) for each import statement, and each `import_module` of a literal."""
+    instructions = [one for one in dis.get_instructions(code) if one.opname not in ("EXTENDED_ARG", "PUSH_NULL")]
+    for first, second, third in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if third.opname == "IMPORT_NAME":
+            yield "." * first.argval + third.argval, package, second.argval or ()
+        elif first.argval in ("import_module", "__import__") and _is_text(second):
+            yield second.argval, third.argval if _is_text(third) else package, ()
+
+
+def _is_text(instruction: dis.Instruction) -> bool:
+    return instruction.opname == "LOAD_CONST" and type(instruction.argval) is str
 
 
 def _find(name: str, specs: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
