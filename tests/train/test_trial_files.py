@@ -109,3 +109,84 @@ def test_a_trial_keeps_its_files_through_a_crash_a_move_and_an_interrupt(tmp_pat
     line = "started started started empty link1 link2 link3 tool3 True None"
     assert Project(tmp_path, place).run(RESUMING).stdout.splitlines() == [line, line, "kept", "kept"]
     assert not list(tmp_path.glob("[ab]/.cache/zmesh/projects/*/[!.]*/*"))
+
+
+FAILING = """
+import os, signal, socket, sys, time, traceback, zmesh
+from pathlib import Path
+from zmesh import train, tune
+
+def with_ranks(loop):
+    scaling = train.ScalingConfig(num_workers=2, placement_strategy="STRICT_SPREAD", resources_per_worker={"CPU": 0.5})
+    return train.DataParallelTrainer(loop, scaling_config=scaling)
+
+def fit(trainable, **options):
+    (result,) = tune.Tuner(trainable, run_config=tune.RunConfig(verbose=0, **options)).fit()
+    return Path(result.path), "".join(traceback.format_exception(result.error))
+
+def contested(config):
+    Path("log").write_text(socket.gethostname())
+
+def unreadable(config):
+    Path("notes").write_text("kept")
+    os.system("mkdir -p " + "/".join(["d" * 200] * 25))  # longer than PATH_MAX
+    if sys.argv[1] == "crash":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if sys.argv[1] == "checkpoint":
+        train.report({}, checkpoint=train.Checkpoint.from_dict({}))
+        os.system("rm -r d*")
+"""
+
+
+def test_a_trial_fails_if_its_ranks_write_different_files_with_one_name(tmp_path):
+    program = """
+path, error = fit(with_ranks(contested))
+print(*sorted(file.read_text() for file in path.glob("log*")), "different contents to" in error)
+"""
+    assert Project(tmp_path, "laptop").run(FAILING + program).stdout == "host-a host-b True\n"
+
+
+@pytest.mark.parametrize("moment", ["crash", "checkpoint", "end"])
+def test_a_trial_fails_if_its_files_cannot_be_fetched(tmp_path, moment):
+    program = """
+for trainable in unreadable, with_ranks(unreadable):
+    error = fit(trainable)[1]
+    print("File name too long" in error or error)
+"""
+    source = FAILING.replace("sys.argv[1]", repr(moment)) + program
+    assert Project(tmp_path, "laptop").run(source).stdout == "True\nTrue\n"
+
+
+LOSING = """
+import os, signal, socket, sys, time, zmesh
+from pathlib import Path
+from zmesh import train, tune
+from zmesh.tune.integration.ray_train import TuneReportCallback
+
+def steps(config):
+    checkpoint, rank = train.get_checkpoint(), train.get_context().get_world_rank()
+    for step in range(checkpoint.to_dict()["step"] + 1 if checkpoint else 0, 4):
+        if step == 2 and not checkpoint:
+            if config["lost"] == "any" or (socket.gethostname() == config["host"]) == (config["lost"] == "trial's"):
+                os.kill(zmesh.status()["pid"], signal.SIGKILL)
+            time.sleep(600)
+        Path(f"log-{rank}{step}").write_text(f"{rank}{step}")
+        train.report({}, checkpoint=train.Checkpoint.from_dict({"step": step}))
+
+def with_ranks(config):
+    scaling = train.ScalingConfig(num_workers=2, placement_strategy="SPREAD", resources_per_worker={"CPU": 0.5})
+    run = train.RunConfig(verbose=0, callbacks=[TuneReportCallback()])
+    config = config | {"host": socket.gethostname()}
+    train.DataParallelTrainer(steps, train_loop_config=config, scaling_config=scaling, run_config=run).fit()
+
+trainable = steps if sys.argv[1] == "any" else tune.with_resources(with_ranks, {"cpu": 0})
+(result,) = tune.Tuner(trainable, param_space={"lost": sys.argv[1]}, run_config=tune.RunConfig(verbose=0)).fit()
+print(*sorted(path.read_text() for path in Path(result.path).glob("log*")), result.error)
+"""
+
+
+@pytest.mark.expects_warnings("connect.few_replicas", "connect.lost_bundle", "node.unreachable", "train.restart")
+@pytest.mark.parametrize("lost", ["any", "trial's", "other"])
+def test_a_trial_resumes_with_the_files_of_its_checkpoint_after_a_host_is_lost(tmp_path, lost):
+    logs = [f"{rank}{step}" for rank in range(1 if lost == "any" else 2) for step in range(4)]
+    assert Project(tmp_path, "laptop").run(LOSING, lost).stdout.split() == [*logs, "None"]

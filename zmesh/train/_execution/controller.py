@@ -16,7 +16,8 @@ from zmesh._api import functions as api
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
-from zmesh._runs.network import LOOPBACK, is_loopback, require_trusted
+from zmesh._runs.network import LOOPBACK, require_trusted
+from zmesh._runtime.host.machine import is_loopback
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import (
@@ -25,6 +26,7 @@ from zmesh.exceptions import (
     ObjectLostError,
     PlacementGroupUnschedulableError,
     TrainingFailedError,
+    TuneError,
 )
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
@@ -100,9 +102,7 @@ class TrainController:
         self._connects_ranks, self._listens_everywhere = worker.connects_ranks, worker.listens_everywhere
         self._placement_group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
-        self._trial_directory = ""
-        self._private_directories: dict[str, tuple[str, str]] = {}  # {node that lacks it: (host name, path there)}
-        self._sent_files: host_folder.Versions = {}  # those with which they have started
+        self._private_directories: dict[int, host_folder.PrivateDirectory] = {}  # by one rank of each host
         self._order_check = OrderCheck()
         self._calls: dict[ObjectRef[Any], int] = {}  # {pending call: rank}
         self._source_lines: dict[int, str] = {}  # {rank: the source line at which it was last seen busy}
@@ -136,29 +136,57 @@ class TrainController:
             self._interrupt()
             raise
         finally:
-            self._stop()
             self._progress.finish()
+            self._stop()
 
     def _enter_trial(self, processes: list[ProcessInfo]) -> None:
         """Move the ranks to the directory of their Tune trial, if they belong to one that runs there."""
-        if (trial := reporting.current) is not None and trial.runs_in_directory:
-            self._trial_directory = trial.own_directory()
-            marker = stamps.marker(os.path.join(self._trial_directory, f".work-{os.urandom(8).hex()}"))
-            try:
-                entered = api.get([rank.enter_trial.remote(self._trial_directory, marker) for rank in self._ranks])
-            finally:
-                os.unlink(marker[0])
-            holders = {place: index for index, place in enumerate(entered) if place[1] and trial.sends_files}
-            self._sent_files = {}
-            if holders and (files := host_folder.changes_since(self._trial_directory, self._sent_files)):
-                api.get([self._ranks[index].receive_files.remote(files) for index in holders.values()])
-            self._private_directories = {processes[index].node: entered[index] for index in holders.values()}
+        if (trial := reporting.current) is None or not trial.runs_in_directory:
+            return
+        here = trial.own_directory()
+        marker = stamps.marker(os.path.join(here, f".work-{os.urandom(8).hex()}"))
+        try:
+            entered = api.get([rank.enter_trial.remote(here, marker) for rank in self._ranks])
+        finally:
+            os.unlink(marker[0])
+        holders = {place: rank for rank, place in enumerate(entered) if place[1] and trial.sends_files}
+        sent: host_folder.Versions = {}
+        if holders and (files := host_folder.changes_since(here, sent)):
+            api.get([self._ranks[rank].receive_files.remote(files) for rank in holders.values()])
+        self._private_directories = {
+            rank: host_folder.PrivateDirectory(processes[rank].node, host, there, here, dict(sent))
+            for (host, there), rank in holders.items()
+        }
 
-    def _fetch_trial_files(self) -> None:
-        """Copy what ranks on other hosts have written into the trial's directory."""
+    def _fetch_trial_files(self) -> bool:
+        """Copy what the waiting ranks of other hosts have written into the trial's directory. False if one has died."""
+        refs = {
+            rank: self._ranks[rank].changed_files.remote(directory.returned)
+            for rank, directory in self._private_directories.items()
+        }
+        for rank, ref in refs.items():
+            try:
+                self._private_directories[rank].take(api.get(ref))
+            except (ActorError, ObjectLostError) as error:
+                self._group.on_rank_failed(rank, error, _failure_kind(error), time.monotonic())
+                return False
+        return True
+
+    def _rescue_trial_files(self) -> None:
+        """Copy the remaining files after the ranks have ended. One host's error does not keep back those of others."""
+        group, errors = self._group, []
         while self._private_directories:
-            node, (host, path) = self._private_directories.popitem()
-            host_folder.rescue(node, host, {path: self._trial_directory}, self._sent_files)
+            try:
+                self._private_directories.popitem()[1].rescue()
+            except (OSError, TuneError) as error:
+                if group.status == WorkerGroupStatus.FAILED:
+                    next(iter(group.errors.values())).add_note(f"zmesh.train: {error}")
+                elif group.status != WorkerGroupStatus.PENDING or isinstance(error, TuneError):
+                    errors.append(error)  # but a restart needs only the files of its checkpoint
+        if errors:
+            for other in errors[1:]:
+                errors[0].add_note(str(other))
+            raise errors[0]
 
     def _interrupt(self) -> None:
         """Interrupt all ranks and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
@@ -175,7 +203,7 @@ class TrainController:
         if self._placement_group is not None:
             remove_placement_group(self._placement_group)
         self._placement_group, self._ranks, self._calls, self._source_lines = None, [], {}, {}
-        self._fetch_trial_files()
+        self._rescue_trial_files()
 
     def _start(self) -> None:
         """Reserve resources for all ranks, and start them."""
@@ -407,6 +435,8 @@ class TrainController:
             for part in parts:
                 if part is not None:
                     part.own()
+            if any(part is not None for part in parts) and not self._fetch_trial_files():
+                return
             metrics = [report.metrics for report in reports]
             if group.report(metrics[0], parts, time.monotonic(), time.time()):
                 _log.info("more ranks now fit; restarting all ranks from the latest checkpoint")
@@ -443,7 +473,7 @@ def describe_error(error: BaseException) -> str:
     return f"{kind}: {error}".rstrip(".: ")
 
 
-def _failure_kind(error: ActorError) -> FailureKind:
+def _failure_kind(error: ActorError | ObjectLostError) -> FailureKind:
     """Return why a rank's actor died. If its host was lost, no node could report an exit status."""
     is_host_lost = isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None
-    return FailureKind.HOST_LOST if is_host_lost else FailureKind.PROCESS_DIED
+    return FailureKind.HOST_LOST if is_host_lost or isinstance(error, ObjectLostError) else FailureKind.PROCESS_DIED

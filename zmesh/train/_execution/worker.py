@@ -153,6 +153,10 @@ class RankWorker:
         """Fill the private directory of `enter_trial`."""
         host_folder.receive(files, self._trial_directory)
 
+    def changed_files(self, returned: host_folder.Versions) -> host_folder.Changes | None:
+        """See `host_folder.unreturned`."""
+        return host_folder.unreturned(self._trial_directory, returned)
+
     @own_work
     def begin(
         self,

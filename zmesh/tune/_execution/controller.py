@@ -84,6 +84,7 @@ class SlotState:
         trials: {ID: trial} for the assigned trials that have not finished, in order.
         start_checkpoints: The checkpoints that those trials resume from, referenced here so that they stay readable.
         earlier_files: Likewise, the files that they start with, by their IDs.
+        private: Their directories on its host, by their IDs, if their files must be sent.
         batch_size: The number of trials to assign next.
         worked_s: Total run time of the batch's finished trials. On a busy host this is far less than the elapsed time.
         decision: The decision sent for the running trial, which may report once more before it receives the decision.
@@ -99,6 +100,7 @@ class SlotState:
     trials: dict[str, Trial] = field(default_factory=dict)
     start_checkpoints: list[Checkpoint | None] = field(default_factory=list)
     earlier_files: dict[str, host_folder.Changes | None] = field(default_factory=dict)
+    private: dict[str, host_folder.PrivateDirectory] = field(default_factory=dict)
     batch_size: int = 1
     worked_s: float = 0.0
     decision: str = TrialScheduler.CONTINUE
@@ -236,9 +238,9 @@ class TuneController:
                 self._enforce_deadlines()
                 self._db.maintain()
                 self._notify("on_step_end", iteration=self._step)
-        except BaseException:
+        except BaseException as error:
             self._progress.leave()
-            self._interrupt_trials()
+            self._interrupt_trials(error)
             raise
         finally:
             self._has_ended = True
@@ -253,32 +255,36 @@ class TuneController:
             for slot in {*self._calls.values(), *self._idle}:
                 slot.kill()
 
-    def _interrupt_trials(self) -> None:
+    def _interrupt_trials(self, reason: BaseException) -> None:
         """Interrupt the running trials and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
         stops = [slot.actor.stop.remote() for slot in self._calls.values() if slot.process is not None]
         if stops:
             with suppress(KeyboardInterrupt):
                 api.wait(stops, num_returns=len(stops), timeout=CLEANUP_TIMEOUT_S)
                 for slot in self._calls.values():
-                    if self._has_files_elsewhere(slot):
+                    if slot.private:
                         kill(slot.actor)
-                        self._rescue_files(slot)
+                        self._rescue_files(slot, reason)
 
-    def _has_files_elsewhere(self, slot: SlotState) -> bool:
-        return self._sends_files and not slot.is_shared
+    def _rescue_files(self, slot: SlotState, reason: BaseException) -> bool:
+        """Fetch the latest files of a dead slot's trials. If that fails, note it on the error and return False."""
+        is_complete = True
+        for directory in slot.private.values():
+            try:
+                directory.rescue()
+            except OSError as error:
+                reason.add_note(f"zmesh.tune: {error}")
+                is_complete = False
+        return is_complete
 
-    def _rescue_files(self, slot: SlotState) -> None:
-        """Fetch what the trials of a dead slot have written since it last replied."""
-        directories = {os.path.join(slot.folder, trial.folder): trial.local_path for trial in slot.trials.values()}
-        host_folder.rescue(slot.node, (slot.process or {})["hostname"], directories)
-
-    def _receive_files(self, slot: SlotState, events: list[Event], files: dict[str, host_folder.Changes]) -> None:
+    def _receive_files(self, slot: SlotState, events: list[Event], files: dict[str, list[host_folder.Changes]]) -> None:
         """Write the files of a reply, and let the host delete those of the trials that have ended."""
-        for trial_id, changes in files.items():
-            host_folder.apply(changes, slot.trials[trial_id].local_path)
-        ended = [slot.trials[trial_id] for trial_id, _, outcome in events if outcome and trial_id in files]
-        if ended:
-            api.get(slot.actor.discard.remote([os.path.join(slot.folder, trial.folder) for trial in ended]))
+        for trial_id, batches in files.items():
+            for changes in batches:
+                slot.private[trial_id].take(changes)
+        ended = {trial_id: slot.private.pop(trial_id, None) for trial_id, _, outcome in events if outcome}
+        if copies := [directory.there for trial_id, directory in ended.items() if directory and trial_id in files]:
+            api.get(slot.actor.discard.remote(copies))
 
     def _add_slots(self) -> None:
         """Start as many actors as fit, but no more than there are trials to run."""
@@ -390,11 +396,14 @@ class TuneController:
             self._send_trials(slot, trials)
 
     def _send_trials(self, slot: SlotState, trials: list[Trial]) -> None:
-        earlier_files = {}
+        earlier_files, slot.private = {}, {}
         for trial in trials:
             trial.where = slot.process or {}
             trial.local_path = os.path.join(self._db.folder, trial.folder)
-            if self._has_files_elsewhere(slot):
+            if self._sends_files and not slot.is_shared:
+                slot.private[trial.trial_id] = host_folder.PrivateDirectory(
+                    slot.node, trial.where["hostname"], os.path.join(slot.folder, trial.folder), trial.local_path
+                )
                 earlier_files[trial.trial_id] = host_folder.changes_since(trial.local_path, {})
             self._notify("on_trial_start", trial)
             if trial.checkpoint is not None:
@@ -622,16 +631,19 @@ class TuneController:
                 self._study.on_not_started(trial)
             return
         is_host_lost = isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None
+        is_host_lost = is_host_lost or isinstance(error, ObjectLostError)  # with the files of its last reply
         running = trials[0] if len(trials) == 1 else slot.trials.get(last_started_trial(self._db.folder, slot.process))
         if running is None and trials and not is_host_lost:
             running = slot.trials.get(self._fetch_last_trial(slot))
         self._can_batch = self._can_batch and running is not None
-        if self._has_files_elsewhere(slot) and slot.node in cluster.python_versions():
-            self._rescue_files(slot)
+        # A trial that resumes needs only the files of its checkpoint, which have come with that.
+        has_files = self._rescue_files(slot, error)
         slot.trials = {}
         for trial in trials:
-            if self._study.closing:
+            if self._study.closing and has_files:
                 self._study.on_stopped(trial)
+            elif self._study.closing:
+                self._study.on_failed(trial, error)
             elif trial is not running:
                 self._study.on_not_started(trial)
             elif is_host_lost:

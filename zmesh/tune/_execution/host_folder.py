@@ -12,21 +12,22 @@ import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base import stamps
-from zmesh._base.log import warn
 from zmesh._base.own_work import own_work
 from zmesh._base.plural import some
 from zmesh._runs.checkpoints import Checkpoint, is_checkpoint_folder, snapshot_files
-from zmesh.exceptions import GetTimeoutError, MeshError
+from zmesh.exceptions import GetTimeoutError, MeshError, TuneError
 from zmesh.remote_function import remote
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 RESCUE_TIMEOUT_S = 300.0
+SCANS_MAX = 5  # how often a directory is listed if its files vanish before they are read
 MISSING_INPUT = (
     "A trial runs in its own directory, so use an absolute path for an input, or one below $TUNE_ORIG_WORKING_DIR, "
     "which is your program's directory"
@@ -99,6 +100,13 @@ def scan(directory: str) -> Versions:
 
 def changes_since(directory: str, known: Versions) -> Changes | None:
     """Put what has changed in a directory into the object store, and update `known`. None if there are no files."""
+    for _ in range(SCANS_MAX - 1):
+        with contextlib.suppress(FileNotFoundError):
+            return _changes_since(directory, known)
+    return _changes_since(directory, known)
+
+
+def _changes_since(directory: str, known: Versions) -> Changes | None:
     current = scan(directory)
     if not (current or known):
         return None
@@ -119,13 +127,15 @@ def apply(changes: Changes, directory: str, *, sent: Versions | None = None, hos
     """Make changes in a directory. No file is replaced until all have arrived.
 
     Args:
-        sent: If others write there too, the versions with which `host` has started. A file that they have changed since
-            stays, and this one gets the host's name.
+        sent: If others write there too, the versions of which `host` has a copy. They are updated.
+
+    Raises:
+        TuneError: Others have changed one of the files too. Theirs stays, and this one gets the host's name.
     """
     os.makedirs(directory, exist_ok=True)
     current = {} if sent is None else scan(directory)
     contested = {name for name, version in current.items() if sent is not None and sent.get(name) != version}
-    renamed = []
+    renamed = {}
     with tempfile.TemporaryDirectory(prefix=_SCRATCH, dir=os.path.dirname(directory)) as staging:
         changes.contents.to_directory(staging)
         for name in changes.deleted:
@@ -143,18 +153,23 @@ def apply(changes: Changes, directory: str, *, sent: Versions | None = None, hos
             else:
                 os.chmod(source, stat.S_IMODE(version.mode) | stat.S_IRUSR)
                 os.utime(source, ns=(version.mtime_ns, version.mtime_ns))
-            if name in contested and not _is_equal(source, path):
+            if name in contested:
+                if _is_equal(source, path):
+                    continue  # a rank here may still have it open
                 path = _with_host(path, host)
-                renamed.append(os.path.relpath(path, directory))
+                renamed[name] = os.path.relpath(path, directory)
             elif os.path.isdir(path):
                 _remove(path, is_recursive=True)
             os.makedirs(os.path.dirname(path), exist_ok=True)
             os.replace(source, path)
+    if sent is not None:
+        copied = changes.written.keys() - renamed.keys()
+        sent.update((name, version) for name, version in scan(directory).items() if name in copied)
     if renamed:
-        warn(
-            "tune.contested_files",
-            f"ranks on several hosts have written different files with one name in {directory}. Those of {host} are "
-            f"now {some(renamed)}. Let only rank 0 write them, or use a storage_path in a shared directory",
+        raise TuneError(
+            f"ranks on several hosts have written different contents to {some([*renamed])} in the trial's directory. "
+            f"Those of {host} are now {some([*renamed.values()])}. Let only rank 0 write them, or use a storage_path "
+            "in a shared directory"
         )
 
 
@@ -184,12 +199,13 @@ def _record_of(directory: str) -> str:
 
 
 def receive(changes: Changes | None, directory: str) -> Versions:
-    """Give a trial its earlier files, and return their versions here. Those are also recorded for `rescue`."""
+    """Give a trial its earlier files, and return their versions here. Those are also recorded for a rescue."""
     if changes is None:
         return {}
     with open(_record_of(directory), "w", encoding="ascii") as record:  # while it is empty, the trial has not started
         apply(changes, directory)
-        json.dump(versions := scan(directory), record)
+        versions = {name: version for name, version in scan(directory).items() if name in changes.written}
+        json.dump(versions, record)  # without what an earlier attempt has left here, which the driver lacks
     return versions
 
 
@@ -197,7 +213,7 @@ def receive(changes: Changes | None, directory: str) -> Versions:
 def discard(directories: list[str]) -> None:
     """Delete private directories whose files the driver has."""
     for directory in directories:
-        # All at once, or `rescue` could take the missing files for deleted ones.
+        # All at once, or a rescue could take the missing files for deleted ones.
         removed = f"{_record_of(directory)}-{os.urandom(4).hex()}"
         with contextlib.suppress(FileNotFoundError):
             os.rename(directory, removed)
@@ -206,7 +222,8 @@ def discard(directories: list[str]) -> None:
 
 
 @own_work
-def _all_changes(directory: str) -> Changes | None:
+def unreturned(directory: str, returned: Versions) -> Changes | None:
+    """Return the changes in a private directory since `receive`, apart from those that the driver has."""
     try:
         with open(_record_of(directory), encoding="ascii") as record:
             known = {name: Version(*fields) for name, fields in json.load(record).items()}
@@ -214,33 +231,67 @@ def _all_changes(directory: str) -> Changes | None:
         known = {}
     except ValueError:
         return None
-    return changes_since(directory, known) if os.path.isdir(directory) else None
+    return changes_since(directory, known | returned) if os.path.isdir(directory) else None
 
 
-def rescue(node: str, host: str, directories: Mapping[str, str], sent: Versions | None = None) -> None:
-    """Fetch the files of trials whose process has ended, and delete them on its host. If that fails, warn.
+@dataclass
+class PrivateDirectory:
+    """A trial's directory on another host, as the owner of the original sees it.
 
-    Args:
-        directories: The path of each here, by its path there.
+    Attributes:
+        node, host: The ID and name of that host.
+        there, here: The paths of the two directories.
         sent: See `apply`.
+        returned: The versions there of the files that have come back. A deleted one has a version that matches none.
     """
-    on_node = NodeAffinitySchedulingStrategy(node, soft=False)
 
-    def run_there(function: Callable[[Any], Any], argument: Any) -> Any:
-        ref = remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=on_node).remote(argument)
+    node: str
+    host: str
+    there: str
+    here: str
+    sent: Versions | None = None
+    returned: Versions = field(default_factory=dict)
+
+    def take(self, changes: Changes | None) -> None:
+        """Make the host's changes here. See `apply`."""
+        if changes is None:
+            return
+        returned = dict.fromkeys(changes.deleted, Version(0)) | changes.written
+        try:
+            apply(changes, self.here, sent=self.sent, host=self.host)
+        except TuneError:  # all files have arrived nevertheless
+            self.returned |= returned
+            raise
+        self.returned |= returned
+
+    def rescue(self) -> None:
+        """Fetch the remaining files after the trial's processes there have ended, and delete the private directory.
+
+        Raises:
+            OSError: They cannot be fetched.
+            TuneError: See `apply`.
+        """
+        try:
+            self.take(self._run_there(unreturned, self.there, self.returned))
+        except TuneError:
+            self._discard()
+            raise
+        except (OSError, MeshError) as error:
+            raise OSError(f"cannot fetch the trial's latest files from {self.host}:{self.there}: {error}") from error
+        self._discard()
+
+    def _discard(self) -> None:
+        with contextlib.suppress(OSError, MeshError):  # only copies are left
+            self._run_there(discard, [self.there])
+
+    def _run_there(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        on_node = NodeAffinitySchedulingStrategy(self.node, soft=False)
+        ref = remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=on_node).remote(*arguments)
         try:
             return api.get(ref, timeout=RESCUE_TIMEOUT_S)
         except GetTimeoutError:
             api.cancel(ref)
             raise
-
-    for there, here in directories.items():
-        try:
-            if (changes := run_there(_all_changes, there)) is not None:
-                apply(changes, here, sent=sent, host=host)
-            run_there(discard, [there])
-        except (OSError, MeshError) as error:
-            warn("tune.files_left_on_host", f"the latest files of a trial stay in {host}:{there}: {error}")
 
 
 def explain_missing_input(error: BaseException) -> None:

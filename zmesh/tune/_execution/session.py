@@ -20,7 +20,7 @@ from zmesh._runs.checkpoints import Checkpoint, folder_name
 from zmesh._runs.metrics import MISSING, PLAIN, keys, lookup, plain
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import ArgumentError, StoreFullError
-from zmesh.tune._execution.host_folder import Changes
+from zmesh.tune._execution.host_folder import Changes, Versions
 from zmesh.tune.reporting import TrialStopped
 
 # The states that a trial's thread signals to its slot; see `Slot.advance`.
@@ -112,6 +112,7 @@ class TrialSession:
         checkpoint_config: Which checkpoints the experiment retains.
         runs_in_directory: Whether the trial, and the ranks of a trainer inside it, run in its directory.
         sends_files: Whether the files there go to the driver.
+        sent_files: Those that the driver has.
         decisions: From the controller: the iteration up to which the trial may continue, or None to stop it.
         rows: Reports that have not been sent to the controller.
         last: The latest report.
@@ -137,6 +138,7 @@ class TrialSession:
     checkpoint_config: CheckpointConfig = field(default_factory=CheckpointConfig)
     runs_in_directory: bool = False
     sends_files: bool = True
+    sent_files: Versions = field(default_factory=dict)
     decisions: "SimpleQueue[float | None]" = field(default_factory=SimpleQueue)
     rows: "deque[Row]" = field(default_factory=deque)
     last: Row | None = None

@@ -23,7 +23,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import MeshError, TuneError
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune._execution import host_folder
-from zmesh.tune._execution.host_folder import Changes, Versions, explain_missing_input
+from zmesh.tune._execution.host_folder import Changes, explain_missing_input
 from zmesh.tune._execution.invocation import run_function
 from zmesh.tune._execution.log_files import LogFiles
 from zmesh.tune._execution.session import (
@@ -47,7 +47,7 @@ TRIAL_THREAD_NAME = "trial"  # the name of the thread that runs trials
 ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
 
 Event = tuple[str, list[Row], str | None]  # (trial ID, its new reports, its outcome or None if it is still running)
-Reply = tuple[list[Event], str, dict[str, Changes]]  # see `Slot.advance`
+Reply = tuple[list[Event], str, dict[str, list[Changes]]]  # see `Slot.advance`
 
 
 class Slot:
@@ -106,8 +106,8 @@ class Slot:
         self._finished: threading.Thread | None = None  # the last one that has run all its trials
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
-        self._files: dict[str, Changes] = {}  # {ID of a trial: the files that the next reply carries}
-        self._sent: Versions = {}  # the files of the running trial that the driver has
+        self._files: dict[str, list[Changes]] = {}  # {ID of a trial: the files that the next reply carries}
+        self._collecting = threading.Lock()  # a trial may end while the files of its checkpoint are read
         self._errors: dict[str, BaseException] = {}
         self._collect_at = inf  # when garbage is collected, by time.monotonic()
         self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
@@ -157,9 +157,8 @@ class Slot:
             self._collect_at = inf
             gc.collect()  # actor handles in reference cycles would keep the actors of finished trials alive
         if state == UNSTOPPABLE and self._trial is not None:
-            with suppress(OSError, MeshError):  # `zmesh leftovers` lists them
-                self._files |= self._changed_files(self._trial.request)
-            self._ended.append((self._trial, ENDED if self._trial.is_done else STOPPED))
+            outcome = ENDED if self._trial.is_done else STOPPED
+            self._ended.append((self._trial, outcome if self._collect_files(self._trial) else FAILED))
             self._trial, state = None, RETIRED
         events: list[Event] = []
         while self._ended:
@@ -169,18 +168,25 @@ class Slot:
         rows = [] if running is None else running.take_rows()
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
             events.append((running.request.trial_id, rows, None))
-        ended = (trial_id for trial_id, _, outcome in events if outcome is not None)
-        files = {trial_id: self._files.pop(trial_id) for trial_id in ended if trial_id in self._files}
-        if running is not None and state == PAUSED and running.last is not None and checkpoint_of(running.last):
-            with suppress(OSError, MeshError):  # they are sent later
-                files |= self._changed_files(running.request)
-        return events, state, files
+        due = [trial_id for trial_id, _, outcome in events if outcome is not None]
+        if running is not None and any(checkpoint_of(row) is not None for row in rows):
+            self._store_files(running)  # an error fails the trial, which must not resume from there without them
+            due.append(running.request.trial_id)
+        with self._collecting if due else nullcontext():
+            return events, state, {trial_id: self._files.pop(trial_id) for trial_id in due if trial_id in self._files}
 
-    def _changed_files(self, request: TrialRequest) -> dict[str, Changes]:
+    def _store_files(self, trial: TrialSession) -> None:
+        """Prepare the changes in a trial's directory for the driver."""
         if self._is_shared or not self.sends_files:
-            return {}
-        changes = host_folder.changes_since(request.directory, self._sent)
-        return {} if changes is None else {request.trial_id: changes}
+            return
+        request = trial.request
+        try:
+            with self._collecting:
+                if (changes := host_folder.changes_since(request.directory, trial.sent_files)) is not None:
+                    self._files.setdefault(request.trial_id, []).append(changes)
+        except (OSError, MeshError) as error:
+            error.add_note(f"zmesh.tune: the trial's files are in {request.directory} on the host {self._host}")
+            raise
 
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial
@@ -251,9 +257,9 @@ class Slot:
                     self.sends_files,
                 )
                 set_session(trial)
-                outcome, self._sent = ENDED, {}
+                outcome = ENDED
                 try:
-                    self._sent = host_folder.receive(request.files, request.directory)
+                    trial.sent_files = host_folder.receive(request.files, request.directory)
                     if self._changes_directory:
                         trial.enter_directory(self._scratch)
                     with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
@@ -269,7 +275,7 @@ class Slot:
                         outcome = FAILED
                 set_session(None)
                 trial.leave_directory()
-                if not self._collect_files(request):
+                if not self._collect_files(trial):
                     outcome = FAILED
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, outcome))
@@ -279,13 +285,12 @@ class Slot:
         with suppress(TrialStopped):
             self._signals.put(IDLE)
 
-    def _collect_files(self, request: TrialRequest) -> bool:
-        """Prepare the files of a trial for the driver. If that fails, record the error and return False."""
+    def _collect_files(self, trial: TrialSession) -> bool:
+        """Call `_store_files` for a trial that has ended. If that fails, record the error and return False."""
         try:
-            self._files |= self._changed_files(request)
+            self._store_files(trial)
         except (OSError, MeshError) as error:
-            error.add_note(f"zmesh.tune: the trial's files are in {request.directory} on the host {self._host}")
-            self._errors.setdefault(request.trial_id, error)
+            self._errors.setdefault(trial.request.trial_id, error)
             return False
         return True
 
