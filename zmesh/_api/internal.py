@@ -27,6 +27,7 @@ from zmesh._api.shares import repeatable_changes as repeatable_changes
 from zmesh._core.object_values import node_of
 from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices
+from zmesh._runtime.host.machine import is_loopback as is_loopback
 from zmesh._runtime.program import preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current

@@ -32,7 +32,7 @@ from zmesh._parallel import local_proxies, memmaps
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
-from zmesh._parallel.exits import Exits, wait_at_exit
+from zmesh._parallel.exits import DaemonThreads, Exits, wait_at_exit
 from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
@@ -84,6 +84,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     _executor_manager_thread = _executor_manager_thread_wakeup = _call_queue = _result_queue = None  # type: ignore[assignment]
     _queue_count = 0
     _cancel_pending_futures = _safe_to_dynamically_spawn_children = False
+    _delays_exit = True  # whether the program's exit waits for the calls and the workers
 
     def __init__(
         self,
@@ -123,10 +124,12 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._capturer = Capturer(self._destination)
         is_forked = getattr(mp_context, "get_start_method", lambda allow_none: "fork")(allow_none=False) == "fork"
         self._initial = Inheritance(self._destination, initial, is_forked=is_forked)
-        self._exits = Exits(self._end_idle_workers)
+        self._exits = Exits(self._end_idle_workers, delays_exit=self._delays_exit)
         self._placement = Placement(options or {})
         # It starts threads when they are needed, and lets them finish their work before the program ends.
-        self._threads = futures.ThreadPoolExecutor(self._limit, "zmesh-executor")
+        self._threads = (futures.ThreadPoolExecutor if self._delays_exit else DaemonThreads)(
+            self._limit, "zmesh-executor"
+        )
         self._dispatch_lock = GuardedRLock()
         self._threads_finished = Latch()  # set when the last thread finishes after `shutdown`
         self._sending = Lock()  # held by the thread that sends calls: threads that take turns are faster

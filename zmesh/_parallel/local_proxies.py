@@ -10,11 +10,11 @@ from typing import Any
 
 from zmesh._api import internal
 from zmesh._parallel.locality import is_immutable
+from zmesh._runtime.host.machine import is_loopback
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import ActorHandle
 from zmesh.exceptions import SerializationError
 
-_LOOPBACK = ("127.0.0.1", "::1")
 _MESSAGE = (
     "a pool's call refers to an object of multiprocessing.Manager(), which serves only its own host. Import Manager "
     "from zmesh.util.multiprocessing instead"
@@ -52,7 +52,7 @@ def has_proxy(value: Any) -> bool:
 
     class Finder(cloudpickle.Pickler):  # type: ignore[misc]
         def persistent_id(self, part: Any) -> int | None:
-            if type(part) is Token and (not isinstance(part.address, tuple) or part.address[0] in _LOOPBACK):
+            if type(part) is Token and (not isinstance(part.address, tuple) or is_loopback(part.address[0])):
                 found.append(part)
             return 0 if isinstance(part, ObjectRef | ActorHandle) else None
 

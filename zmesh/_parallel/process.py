@@ -12,7 +12,7 @@ from multiprocessing import process as standard
 from typing import Any
 
 from zmesh._api import internal
-from zmesh._base.tracebacks import AwaitedThread, ended_by_ctrl_c
+from zmesh._base.tracebacks import ended_by_ctrl_c
 from zmesh._parallel.executor import Executor
 from zmesh._runtime.values import main_module
 
@@ -118,18 +118,15 @@ class Process:
         return f"<{type(self).__name__} name={self.name!r} {state}{' daemon' if self.daemon else ''}>"
 
 
-class _DaemonThreads(futures.ThreadPoolExecutor):
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        AwaitedThread(target=fn, args=args, kwargs=kwargs, name="zmesh-process", daemon=True).start()
+class _ProcessExecutor(Executor):
+    _delays_exit = False  # the program's exit handlers may be what ends the process
 
 
 class _Run:
     """A process that has been started, as its parent sees it."""
 
     def __init__(self, process: Process) -> None:
-        self._executor = Executor(1, process._context, options={"scheduling_strategy": "SPREAD"})
-        self._executor._threads = _DaemonThreads()  # the program's exit handlers may be what ends the process
-        self._executor._exits.delays_exit = False
+        self._executor = _ProcessExecutor(1, process._context, options={"scheduling_strategy": "SPREAD"})
         self._signal = 0  # with which it was killed
         captured: Any = self._executor._capture(partial(_bootstrap, copy.copy(process)))
         if captured.error is not None:

@@ -1,5 +1,6 @@
 """Keeps a pool from ending in silence if the mesh could not run its calls, and the program never fetched a result."""
 
+import contextlib
 from concurrent import futures
 from types import TracebackType
 from typing import Any
@@ -22,7 +23,6 @@ class Refusals:
 
     def __init__(self) -> None:
         self._errors: dict[int, tuple[BaseException, TracebackType | None]] = {}  # by `id`
-        self._is_seen = False
 
     def add(self, error: BaseException) -> None:
         """Record an error, before its future gets it."""
@@ -41,13 +41,15 @@ class Refusals:
             self.add(error)
 
     def mark_seen(self, error: BaseException | None) -> None:
-        """Note that the program has fetched an error without raising it."""
-        self._is_seen = self._is_seen or id(error) in self._errors
+        """Raise and catch an error that the program has fetched, so that it counts as seen."""
+        if error is not None and id(error) in self._errors:
+            with contextlib.suppress(type(error)):
+                raise error
 
     def check(self) -> None:
         """Raise the first error, unless the program has seen one: raising an exception extends its traceback."""
         errors, self._errors = list(self._errors.values()), {}
-        if errors and not self._is_seen and all(error.__traceback__ is traceback for error, traceback in errors):
+        if errors and all(error.__traceback__ is traceback for error, traceback in errors):
             raise errors[0][0]
 
 

@@ -1,7 +1,6 @@
 """The addresses at which ranks listen for their framework's traffic, which does not go through the mesh."""
 
 import contextlib
-import ipaddress
 import os
 import socket
 from collections.abc import Collection, Iterator, Sequence
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from zmesh import _system
 from zmesh._api import cluster
+from zmesh._api.internal import is_loopback as is_loopback
 from zmesh._options.limits import TRUSTED_LABEL
 from zmesh.exceptions import ConfigError
 
@@ -54,11 +54,6 @@ def _resolve(host: str) -> list[str]:
     except socket.gaierror:
         return []
     return sorted((str(address[0]) for _, _, _, _, address in entries), key=family_of)
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether only this host can reach a numeric address."""
-    return ipaddress.ip_address(address).is_loopback
 
 
 def require_trusted(nodes: Collection[str], who: str) -> None:

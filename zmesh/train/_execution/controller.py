@@ -16,8 +16,7 @@ from zmesh._api import functions as api
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
-from zmesh._runs.network import LOOPBACK, require_trusted
-from zmesh._runtime.host.machine import is_loopback
+from zmesh._runs.network import LOOPBACK, is_loopback, require_trusted
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import (
