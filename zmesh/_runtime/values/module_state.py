@@ -96,7 +96,7 @@ def origin_of(value: Any) -> Any:
     if type(value) is not types.FunctionType:
         return None
     code = value.__code__
-    return value.__globals__.get("__name__"), code.co_qualname, [*code.co_positions()]
+    return value.__globals__.get("__name__"), code.co_qualname, code.co_firstlineno, zlib.crc32(code.co_linetable)
 
 
 def is_immutable(value: Any) -> bool:
