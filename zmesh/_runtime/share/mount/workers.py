@@ -7,6 +7,7 @@ that the task may have ignored.
 
 import contextlib
 from collections.abc import Callable
+from math import inf
 
 import msgpack
 
@@ -181,12 +182,16 @@ class Workers:
         worker, limit_s, own_s = self._workers.get(pid), self._calls.now + WRITES_END_S, 0.0
         if worker is None:
             return
+        waited_s = -inf
         while self._workers.get(pid) is worker:
             files = [file for file in worker.files.values() if file.writer not in (0, spared_thread)]
             is_writing = bool(files) or self._calls.now < worker.changed_s + RECENT_S
             is_unconfirmed = worker.last_request is not None and not worker.last_request.is_done
-            is_waiting = is_unconfirmed or pid in self.waiting(worker.last_request is not None)
-            if not (is_writing or is_waiting):
+            # Another worker's request may hold a directory, for which this one then waits in the kernel.
+            is_waiting = is_unconfirmed or bool(self.waiting(False))
+            is_waiting = is_waiting or (worker.last_request is not None and pid in self.waiting(True))
+            waited_s = self._calls.now if is_waiting else waited_s
+            if not is_writing and self._calls.now >= waited_s + RECENT_S:  # it may be between two requests
                 break
             if own_s >= END_S or self._calls.now >= limit_s:
                 for file in files:
