@@ -181,7 +181,9 @@ def with_ranks(config):
 
 trainable = steps if sys.argv[1] == "any" else tune.with_resources(with_ranks, {"cpu": 0})
 (result,) = tune.Tuner(trainable, param_space={"lost": sys.argv[1]}, run_config=tune.RunConfig(verbose=0)).fit()
-print(*sorted(path.read_text() for path in Path(result.path).glob("log*")), result.error)
+print(*sorted(path.read_text() for path in Path(result.path).glob("log*")))
+if result.error:
+    raise result.error
 """
 
 
@@ -189,4 +191,5 @@ print(*sorted(path.read_text() for path in Path(result.path).glob("log*")), resu
 @pytest.mark.parametrize("lost", ["any", "trial's", "other"])
 def test_a_trial_resumes_with_the_files_of_its_checkpoint_after_a_host_is_lost(tmp_path, lost):
     logs = [f"{rank}{step}" for rank in range(1 if lost == "any" else 2) for step in range(4)]
-    assert Project(tmp_path, "laptop").run(LOSING, lost).stdout.split() == [*logs, "None"]
+    project = Project(tmp_path, "laptop", TMPDIR="/run")  # these hosts would share /tmp with the laptop
+    assert project.run(LOSING, lost).stdout.split() == logs

@@ -12,7 +12,7 @@ from zmesh._runtime.program import ray_mode
 from zmesh._wire.constraints import NODE
 from zmesh._wire.constraints import amounts_of as amounts_of
 from zmesh._wire.messages.nodes import LIVE_STATES
-from zmesh.exceptions import TaskUnschedulableError
+from zmesh.exceptions import GetTimeoutError, TaskUnschedulableError
 
 
 @shortened
@@ -192,7 +192,10 @@ def _members() -> list[dict[str, Any]]:
     others = [member["node"] for member in report.get("members", ()) if member["total"] and member["state"] == "alive"]
     # A guest knows less about load than a full member.
     if others and not report["resources"]["total"] and auto_init().core.online_s < inf:
-        report = auto_init().status(node=others[0], brief=True)
+        try:
+            report = auto_init().status(node=others[0], brief=True)
+        except GetTimeoutError:  # that host may just have been lost
+            report = auto_init().status(brief=True)
     return members_of(report)
 
 
