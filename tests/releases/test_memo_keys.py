@@ -46,6 +46,14 @@ def assert_found(before, after):
     assert not recomputed, recomputed
 
 
+def assert_found_except_json(source, before, after):
+    """Up to 0.5.0, `read_json` has turned dates into timestamps, so those results must not be found."""
+    cases = before.keys() - {"chain", "hashed in the worker"}
+    of_json = {case for case in cases if case.startswith("json") or source == "json"}
+    assert not {case for case in of_json if before[case] == after[case]}
+    assert_found({case: before[case] for case in before.keys() - of_json}, after)
+
+
 @pytest.mark.slow
 def test_the_results_of_0_5_0_are_found(release, tmp_path):
     pytest.importorskip("optuna")
@@ -63,13 +71,7 @@ def test_the_results_of_0_5_0_for_datasets_are_found(release, source, tmp_path):
     before = run(tmp_path, release, "memo_datasets.py", source)
     after = run(tmp_path, "", "memo_datasets.py", source)
     assert len(before) > 40
-    # 0.5.0 has read dates in JSON as timestamps.
-    of_json = {case for case in before if case.startswith("json") or source == "json"} - {
-        "chain",
-        "hashed in the worker",
-    }
-    assert not of_json & {case for case in before if before[case] == after[case]}
-    assert_found({case: before[case] for case in before.keys() - of_json}, after)
+    assert_found_except_json(source, before, after)
     assert len(set(after.values())) == len(after), "different datasets have shared a result"
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.releases.history import ROOT, extract_release
 from tests.releases.host import Host
-from tests.releases.test_memo_keys import RELEASE, SOURCES, assert_found, entries_of, run
+from tests.releases.test_memo_keys import RELEASE, SOURCES, assert_found, assert_found_except_json, entries_of, run
 
 pytestmark = pytest.mark.slow
 for package in ("joblib", "openpyxl", "optuna", "pandas", "polars"):
@@ -48,7 +48,7 @@ def test_results_for_datasets_are_carried_over(version, source, source_of, tmp_p
     assert len(before) > 40
     run(tmp_path, source_of(RELEASE), "memo_datasets.py", source, runner=[SCRIPT])
     after = run(tmp_path, "", "memo_datasets.py", source)
-    assert_found(before, after)
+    assert_found_except_json(source, before, after)
     assert len(set(after.values())) == len(after), "different datasets have shared a result"
 
 
