@@ -240,6 +240,12 @@ def test_log_to_file_writes_output_to_the_trial_directory(tmp_path: pathlib.Path
     assert read(results[1], "log/all.txt") == "x is 2\ncareful\nx was 2\n"
 
 
+def has_run_in_its_directory(result: Any) -> bool:
+    if result.metrics["hostname"] == os.uname().nodename:
+        return result.metrics["here"] == result.path
+    return os.path.basename(result.metrics["here"]) == os.path.basename(result.path)  # a private one
+
+
 def test_a_trial_runs_in_its_own_directory_which_is_kept_unless_empty() -> None:
     def train(config: dict[str, Any]) -> dict[str, str]:
         here = os.getcwd()
@@ -249,7 +255,7 @@ def test_a_trial_runs_in_its_own_directory_which_is_kept_unless_empty() -> None:
 
     results = Tuner(train, param_space={"x": tune.grid_search(list(range(20)))}).fit()
     for result in results:
-        assert result.metrics["here"] == result.path
+        assert has_run_in_its_directory(result)
         if result.config["x"] % 2:
             assert pathlib.Path(result.path, "model").read_text() == str(result.config["x"])
         else:
@@ -470,7 +476,7 @@ def test_tune_orig_working_dir_and_ray_chdir_to_trial_dir_are_supported(monkeypa
         return {"here": os.getcwd(), "before": os.environ["TUNE_ORIG_WORKING_DIR"]}
 
     (result,) = Tuner(train).fit()
-    assert (result.metrics["here"], result.metrics["before"]) == (result.path, os.getcwd())
+    assert (has_run_in_its_directory(result), result.metrics["before"]) == (True, os.getcwd())
     monkeypatch.setenv("RAY_CHDIR_TO_TRIAL_DIR", "0")
     assert Tuner(train).fit()[0].metrics["here"] == os.getcwd()
 
