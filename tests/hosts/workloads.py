@@ -21,7 +21,7 @@ class Job:
 
     def zmesh(self, host: int, *arguments: str, code: int = 0) -> str:
         """Run `zmesh job` on a host."""
-        done = self.cluster.hosts.run(host, [ZMESH, "job", *arguments], timeout=120)
+        done = self.cluster.hosts.run(host, [ZMESH, "job", *arguments], 120, cwd=self.cluster.hosts.home(host))
         assert done.returncode == code, done.stderr
         output: str = done.stdout
         return output
