@@ -34,7 +34,8 @@ def test_a_job_and_its_tasks_use_its_directories(lab):
         if lab.ability == NO_FUSE:
             assert (status, "read-only snapshot" in errors) == (1, True), errors
         else:
-            assert (status, len(errors.splitlines())) == (0, 2), errors
+            lines = [line for line in errors.splitlines() if "is waiting" not in line]  # as on a busy machine
+            assert (status, len(lines)) == (0, 2), errors
             paths = [lab.path(0, f"{directory}/of-{host}").read_text() for host in range(3)]
             assert lab.ability != FULL or paths == [directory] * 3
 

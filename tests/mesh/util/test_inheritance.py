@@ -195,6 +195,20 @@ class Point:
     assert run("zmesh", script, state=PRELUDE + state) == run("fork", script, state=PRELUDE + state)
 
 
+def test_a_function_that_is_decorated_after_the_import_raises(run):
+    script = """
+import state
+print(Pool(1).apply(state.call))
+state.plain = state.remembered(state.plain)
+try: Pool(1).apply(state.call)
+except Exception as error: print(error)
+"""
+    state = "def plain(): return 1\ndef call(): return plain()"
+    output, _ = run("zmesh", script, state=PRELUDE + state)
+    assert output.startswith("1\n")
+    assert "has decorated `state.plain`" in output
+
+
 def test_what_the_import_computes_is_the_programs(run):
     script = "import config\nprint(Pool(1).apply(config.start) == config.START)"
     assert run("zmesh", script, config="import time\nSTART = time.time()\ndef start(): return START") == ("True\n", "")

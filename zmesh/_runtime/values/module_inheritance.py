@@ -26,6 +26,7 @@ from zmesh._runtime.values.module_state import (
     ModuleState,
     Variable,
     assign,
+    count_wrappers,
     dumps,
     is_immutable,
     origin_of,
@@ -126,6 +127,9 @@ class Heir:
     def _update_all(self, owner: Any, variables: dict[Any, Variable]) -> None:
         for key, variable in variables.items():
             own = parts_of(owner).get(key, _ABSENT)
+            if type(own) is types.FunctionType and count_wrappers(own) < variable.wrappers:
+                text = f"the program has decorated `{own.__module__}.{own.__qualname__}` after importing it"
+                raise SerializationError(f"{text}. For a pool, do that in its initializer or in the module", str(key))
             if variable.identity in self._objects:
                 if own is not self._objects[variable.identity]:
                     assign(owner, key, self._objects[variable.identity])

@@ -39,6 +39,7 @@ class Variable(NamedTuple):
     checksum: int = 0
     parts: "dict[Any, Variable] | None" = None  # of a definition, or of a value that cannot be pickled as a whole
     origin: Any = None  # of a lambda or closure: its `parts` apply to a function with this `origin_of`
+    wrappers: int = 0  # of a function under its own name: see `count_wrappers`
 
 
 class ModuleState(NamedTuple):
@@ -97,6 +98,15 @@ def origin_of(value: Any) -> Any:
         return None
     code = value.__code__
     return value.__globals__.get("__name__"), code.co_qualname, code.co_firstlineno, zlib.crc32(code.co_linetable)
+
+
+def count_wrappers(value: Any) -> int:
+    """Return how many functions decorators have put around one with `functools.wraps`."""
+    chain: list[Any] = []
+    while type(value) is types.FunctionType and "__wrapped__" in vars(value) and value not in chain:
+        chain.append(value)
+        value = vars(value)["__wrapped__"]
+    return len(chain)
 
 
 def is_immutable(value: Any) -> bool:
@@ -201,7 +211,7 @@ class Recorder:
         if cls is types.FunctionType and (self._has_own_code(value) or value.__module__ in self._modules):
             parts = self._record_function(value, module)
             if is_named:
-                return Variable(id(value), parts=parts) if parts else None
+                return Variable(id(value), parts=parts, wrappers=count_wrappers(value)) if parts else None
             whole = self._record_value(value, module, 0)
             return whole._replace(parts=parts, origin=origin_of(value))
         if is_named:

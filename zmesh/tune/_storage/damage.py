@@ -1,6 +1,6 @@
 """Recognizes checkpoints that a power failure has damaged.
 
-Checkpoints are not synced to disk, so the database may name one whose files are missing, truncated, or filled with
+A checkpoint is synced late, so the database may name one whose files are missing, truncated, or filled with
 zeros. It therefore also stores the size of each file, and which of some sampled blocks hold data. A checksum would mean
 reading everything again, and would reject a checkpoint that the user has edited.
 """
