@@ -140,22 +140,22 @@ def submit(name: str, **options: Any) -> None:
 @JSON
 def list_command(name: str, as_json: bool) -> None:
     """List jobs, oldest first."""
-    from zmesh._jobs import hosts
     from zmesh._jobs import record as job_record
+    from zmesh.watch.watch import Watch
 
     rows = [job_record.row(record) for record in _jobs(name).all()]
     if as_json:
         click.echo(json.dumps(rows, indent=2))
         return
-    names = {node: member["host"] for node, member in hosts.live_members().items()}
+    names = Watch().names()
     cells = [
         (
-            *(row["id"], row["state"], names.get(row["node"], "-"), ago(row["submitted_s"])),
+            *(row["id"], row["state"], names.get(row["node"]) or "-", ago(row["submitted_s"])),
             *(row["name"] or row["command"], _why_column(row)),
         )
         for row in rows
     ]
-    click.echo(table(("ID", "STATE", "HOST", "SUBMITTED", "COMMAND", "WHY"), cells))
+    click.echo(table(("ID", "STATE", "NODE", "SUBMITTED", "COMMAND", "WHY"), cells))
 
 
 def _why_column(row: dict[str, Any]) -> str:
