@@ -24,6 +24,8 @@ _FILE = click.argument("names", metavar="NAME...", nargs=-1, required=True)
 class FileRegistry:
     """The actor that maps each stored name to the original file name and the references to the file's parts."""
 
+    __zmesh_service__ = "the file store of `zmesh put`"
+
     def __init__(self) -> None:
         self._files: dict[str, tuple[str, list[Any]]] = {}
 

@@ -1,6 +1,5 @@
 """Formats tables, durations and sizes for the terminal. Control characters in untrusted text are replaced."""
 
-import re
 import shutil
 import sys
 import time
@@ -12,7 +11,6 @@ from typing import Any
 WIDTH = 160  # used if the terminal's size is unknown
 CELL_MIN = 12  # columns that a cell keeps when a table is too wide
 _SIZES = ("B", "KiB", "MiB", "GiB", "TiB")
-_NEXT_ERROR = re.compile(r"\n\n(?=Traceback \(|  \+ Exception Group Traceback \()")  # in the text of a chain of errors
 
 
 def width() -> int:
@@ -93,15 +91,6 @@ def size(nbytes: float) -> str:
 def ago(when: float | None) -> str:
     """Format the time elapsed since a Unix timestamp."""
     return "-" if when is None else f"{span(max(0.0, time.time() - when))} ago"
-
-
-def error_line(text: str, error_type: str) -> str:
-    """Return the line of a traceback that names the exception, skipping chained exceptions that precede it."""
-    named = re.compile(rf"^[ |]*((?:[\w.]+\.)?{re.escape(error_type)}(?:: .*)?)$", re.MULTILINE)
-    for part in reversed(_NEXT_ERROR.split(text)):
-        if found := named.search(part):
-            return found[1]
-    return text.partition("\n")[0].strip()
 
 
 def missing_records(hosts: Sequence[str]) -> list[str]:

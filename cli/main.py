@@ -53,7 +53,7 @@ SECTIONS = {
         "stack": Subcommand("monitoring.stacks", "stack", "Print the Python stacks of running processes."),
         "profile": Subcommand("monitoring.files", "profile", "Profile busy workers by sampling their stacks."),
         "timeline": Subcommand("monitoring.files", "timeline", "Export recent task runs as a Chrome trace."),
-        "debug": Subcommand("monitoring.debug", "debug", "Attach to a task that is paused in breakpoint()."),
+        "debug": Subcommand("monitoring.debug", "debug", "Attach to a task that is paused in the debugger."),
     },
     "Data": {
         "put": Subcommand("files", "put", "Store files in the mesh."),

@@ -70,11 +70,12 @@ def _resource_lines(report: dict[str, Any]) -> list[str]:
 
 def _work_lines(report: dict[str, Any]) -> list[str]:
     states: dict[str, int] = {}
-    for worker in report["workers"]:
+    workers = [worker for worker in report["workers"] if not worker.get("internal")]
+    for worker in workers:
         states[worker["state"]] = states.get(worker["state"], 0) + 1
     busy = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
     lines = [f"  {'workers':10} {busy}"]
-    lines += [f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in report["workers"]]
+    lines += [f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in workers]
     demands = report["demands"]
     queue = f"{len(demands)} kind(s) of work" if demands else "empty"
     lines.append(f"  {'queue':10} {queue}")
@@ -87,6 +88,8 @@ def _work_lines(report: dict[str, Any]) -> list[str]:
     if detached:
         lines.append(f"  {'detached':10} {len(detached)} actor(s)")
         lines += [f"    {one['name']}  {one['class_name']}  {one['state']}" for one in detached]
+    if services := report.get("services"):
+        lines.append(f"  {'services':10} {', '.join(services)}")
     groups = [one for one in (report.get("placement_groups") or {}).values() if one["state"] != "REMOVED"]
     if groups:
         lines.append(f"  {'groups':10} {len(groups)} placement group(s)")

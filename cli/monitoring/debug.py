@@ -1,4 +1,4 @@
-"""`zmesh debug`: attaches to the pdb session of a task that has called `breakpoint()`, on any host."""
+"""`zmesh debug`: attaches to the pdb session of a paused task, on any host."""
 
 import json
 import sys
@@ -23,10 +23,10 @@ POLL_INTERVAL_S = 0.05
 @click.argument("number", type=click.IntRange(min=1), required=False)
 @JSON
 def debug(name: str, number: int | None, as_json: bool) -> None:
-    """Attach to a task that is paused in breakpoint().
+    """Attach to a task that is paused in the debugger.
 
-    If several tasks are paused, NUMBER selects one. The commands are those of Python's pdb. Ctrl-D detaches and leaves
-    the task paused.
+    A task pauses at breakpoint(), and with ZMESH_POST_MORTEM=1 when it raises. If several tasks are paused, NUMBER
+    selects one. The commands are those of Python's pdb. Ctrl-D detaches and leaves the task paused.
     """
     from zmesh.watch.watch import Watch
 
@@ -37,7 +37,7 @@ def debug(name: str, number: int | None, as_json: bool) -> None:
                 json.dumps([session | {"number": position} for position, session in enumerate(waiting, 1)], indent=2)
             )
         elif not waiting:
-            click.echo("no task is paused in breakpoint()")
+            click.echo("no task is paused in the debugger")
         elif len(waiting) > 1 and number is None:
             rows = [
                 (
@@ -54,7 +54,7 @@ def debug(name: str, number: int | None, as_json: bool) -> None:
             click.echo("attach to one with: zmesh debug NUMBER")
         elif (number or 1) > len(waiting):
             paused = "1 task is" if len(waiting) == 1 else f"{len(waiting)} tasks are"
-            raise ConfigError(f"there is no task number {number}: {paused} paused in breakpoint()")
+            raise ConfigError(f"there is no task number {number}: {paused} paused in the debugger")
         else:
             _attach(watch, waiting[(number or 1) - 1])
 

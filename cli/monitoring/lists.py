@@ -11,7 +11,7 @@ import click
 from zmesh.exceptions import ConfigError
 from zmesh.watch._ids import short
 
-from ..formatting import ago, error_line, missing_records, plain_lines, size, span, table
+from ..formatting import ago, missing_records, plain_lines, size, span, table
 from ..options import JSON, NODE
 
 if TYPE_CHECKING:
@@ -69,17 +69,11 @@ def tasks(name: str, state: str, function: str, job: str, limit: int, as_json: b
 def task_table(rows: list["TaskRow"]) -> str:
     """Return the table of tasks."""
 
-    def about(task: "TaskRow") -> str:
-        return error_line(task["error"], task["error_type"]) or task["waits_for"]
-
     def took(task: "TaskRow") -> str:
         """Format how long a task ran, or how long it has been running or waiting."""
         if task["started_s"] is None and task["ended_s"]:
-            return (
-                "-"
-                if task["error_type"] in ("ActorDiedError", "ActorUnavailableError", "NodeDiedError")
-                else "never ran"
-            )
+            may_have_run = task["error_type"] in ("", "ActorDiedError", "ActorUnavailableError", "NodeDiedError")
+            return "-" if may_have_run else "never ran"
         since = task["started_s"] or task["submitted_s"]
         return "-" if since is None else span(max(0.0, (task["ended_s"] or time.time()) - since))
 
@@ -91,7 +85,7 @@ def task_table(rows: list["TaskRow"]) -> str:
             task["node_name"] or task["node"],
             task["pid"] or "",
             short(task["task_id"]),
-            about(task),
+            task["reason"] or task["waits_for"],
         )
         for task in rows
     ]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..formatting import ago, cut, error_line, missing_records, plain, size, span, table
+from ..formatting import ago, cut, missing_records, plain, size, span, table
 from ..options import JSON, NODE
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def overview_lines(now: Any, sort: str, lines_max: int, chosen: int = -1) -> lis
     rest = f", {span(now['rest_s'])} to go" if now["rest_s"] else ""
     summary = [
         f"{now['nodes']['alive']} of {now['nodes']['total']} hosts   {tasks['failed']:,} failed   "
-        f"{now['cpus']['busy']:g} of {now['cpus']['total']:g} CPUs busy   {tasks['per_s']:g} tasks/s{rest}   "
+        f"{now['cpus']['busy']:g} of {now['cpus']['total']:g} CPUs reserved   {tasks['per_s']:g} tasks/s{rest}   "
         f"memory {size(memory['used'])} of {size(memory['total'])}",
         "last minute: " + _spent(now["spent"]),
         *(f"! {plain(text)}" for text in (*now["silent"], *missing_records(now["missing"]))),
@@ -75,14 +75,15 @@ def overview_lines(now: Any, sort: str, lines_max: int, chosen: int = -1) -> lis
             row["function"],
             f"{row['done']:,}",
             row["running"],
-            f"{row['queued'] + row['waiting']:,}",
+            f"{row['queued']:,}",
+            f"{row['waiting']:,}",
             row["failed"] + row["died"],
             *(span(row[key] or None) for key in ("mean_s", "longest_s", "total_s")),
             span(row["rest_s"]),
         )
         for row in rows
     ]
-    heads = ("FUNCTION", "DONE", "RUNNING", "QUEUED", "FAILED", "MEAN", "LONGEST", "TOTAL", "REST")
+    heads = ("FUNCTION", "DONE", "RUNNING", "QUEUED", "WAITING", "FAILED", "MEAN", "LONGEST", "TOTAL", "REST")
     lines = table(heads, functions).split("\n")
     if 0 <= chosen < len(rows):
         lines[chosen + 1] = f"{_REVERSE}{lines[chosen + 1]}{_PLAIN}"
@@ -130,7 +131,7 @@ def failures(rows: list["FailureRow"]) -> str:
             failure["function"],
             ago(failure["last_s"]),
             failure["at"],
-            error_line(failure["error"], failure["error_type"]),
+            failure["reason"],
         )
         for failure in rows
     ]

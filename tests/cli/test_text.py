@@ -3,56 +3,18 @@
 import json
 import os
 import sys
-import traceback
-from collections.abc import Callable
 from typing import Any, Self
 
 import pytest
 from click.testing import CliRunner
 
 from zmesh.watch._overview import overview
-from zmesh_cli.formatting import cut, error_line, table
+from zmesh_cli.formatting import cut, table
 from zmesh_cli.monitoring.debug import debug
 from zmesh_cli.monitoring.top import _Screen
 
 for imported in [name for name in sys.modules if name.partition(".")[0] == "zmesh_cli"]:
     del sys.modules[imported]  # otherwise this process counts as the CLI, whose files are never uploaded
-
-
-def _many_lines() -> None:
-    raise ValueError("first\nValueError: second\n\nlast")
-
-
-def _group() -> None:
-    raise ExceptionGroup("two of them", [ValueError("one"), KeyError("two")])
-
-
-def _chained() -> None:
-    try:
-        _many_lines()
-    except ValueError as error:
-        raise pytest.UsageError("wrong\nuse") from error
-
-
-@pytest.mark.parametrize(
-    ("fail", "shown"),
-    [
-        (_many_lines, "ValueError: first"),
-        (_group, "ExceptionGroup: two of them (2 sub-exceptions)"),
-        (_chained, "pytest.UsageError: wrong"),
-    ],
-)
-def test_an_error_is_summarized_by_the_line_with_its_type(fail: Callable[[], None], shown: str) -> None:
-    with pytest.raises(Exception) as caught:  # noqa: PT011
-        fail()
-    text = "".join(traceback.format_exception(caught.value))
-    assert error_line(text, type(caught.value).__name__) == shown
-
-
-def test_an_error_without_a_traceback_is_summarized_by_its_first_line() -> None:
-    assert error_line("worker 7 was killed by SIGKILL\nsome last words", "WorkerDiedError") == (
-        "worker 7 was killed by SIGKILL"
-    )
 
 
 def test_a_table_fits_the_terminal_width() -> None:

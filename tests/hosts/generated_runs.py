@@ -2,7 +2,8 @@
 
     python generated_runs.py ADDRESS SEED
 
-It ends when its standard input does. The mesh has two GPUs and a host with the resource "spare", whose node it kills.
+After a line of input, it submits a task that waits for its argument, and prints its ID. It ends when the input does.
+The mesh has two GPUs and a host with the resource "spare", whose node it kills.
 """
 
 import collections
@@ -15,7 +16,7 @@ import sys
 import time
 
 import zmesh
-from zmesh import serve, tune
+from zmesh import serve, train, tune
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 address, seed = sys.argv[1], int(sys.argv[2])
@@ -59,7 +60,8 @@ def burst(count):
 def use_gpus(count):
     from tests import fake_gpu_driver
 
-    call("on_gpu", lambda number: fake_gpu_driver.devices(), count, num_gpus=1)
+    refs = call("on_gpu", lambda number: fake_gpu_driver.devices(), count, num_gpus=1)
+    assert all(len(devices) == 1 for devices in zmesh.get(refs))
     done["on_gpu"] += count
 
 
@@ -94,7 +96,7 @@ def restart_and_kill(count):
     finish([*(actor.query.remote() for _ in range(count))])
     finish([actor.crash.remote()])
     finish([actor.query.remote()])
-    if is_killed := rng.random() < 0.5:
+    if is_killed := (len(actors) + seed) % 2:
         zmesh.kill(actor)
     actors[name] = actor, "DEAD" if is_killed else "ALIVE"
     done.update({"Db.__init__": 2, "Db.query": count + 1})
@@ -121,21 +123,40 @@ class Idle:
         return 1
 
 
+def objective(config):
+    return {"loss": config["x"]}
+
+
+def loop():
+    train.report({"epoch": 1})
+
+
 zmesh.init(address, log_to_driver=False)
 steps = [succeed, burst, use_gpus, raise_and_retry, crash, ask_too_much, restart_and_kill]
 for step in rng.sample(steps + rng.choices(steps, k=3), len(steps) + 3):
     step(rng.randint(1, 4))
 lose_a_host()
 serve.run(Idle.bind(), name="shop", route_prefix=None)
-done.update({"ServeReplica:shop:Idle.__init__": 2, "ServeReplica:shop:Idle.start": 2})
+done["ServeReplica:shop:Idle.__init__"] = 2
 if seed % 2:
     tune.Tuner(
-        lambda config: {"loss": config["x"]},
+        tune.with_resources(objective, {"cpu": 1, "kept": 0.001}),
         param_space={"x": tune.grid_search([3, 1, 2])},
         tune_config=tune.TuneConfig(metric="loss", mode="min"),
         run_config=tune.RunConfig(name="search", verbose=0),
     ).fit()
+    done["objective"] = 3
+    train.DataParallelTrainer(
+        loop,
+        scaling_config=train.ScalingConfig(num_workers=2),
+        run_config=train.RunConfig(name="training", verbose=0),
+    ).fit()
+    done["loop"] = 2
 states = {name: state for name, (_, state) in actors.items()}
 print(json.dumps({"done": done, "failed": failed, "lines": lines, "actors": states}), flush=True)
-sys.stdin.read()
+sys.stdin.readline()
 serve.shutdown()
+unfinished = zmesh.remote(time.sleep).options(**KEPT, name="unfinished").remote(60)
+waiting = zmesh.remote(len).options(name="waiting").remote(unfinished)
+print(waiting.task_id(), flush=True)
+sys.stdin.read()

@@ -81,14 +81,16 @@ class Mesh:
         return process
 
     def ask(self, *command):
-        done = self.cluster.hosts.run(0, [ZMESH, *command, "--json"], timeout=60)
+        return json.loads(self.text(*command, "--json"))
+
+    def text(self, *command):
+        done = self.cluster.hosts.run(0, [ZMESH, *command], timeout=60)
         assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        return done.stdout
 
     def counts(self, *keys):
-        """Leave out the search, whose calls depend on timing."""
         totals = {row["function"]: sum(row[key] for key in keys) for row in self.ask("top")["functions"]}
-        return {name: count for name, count in totals.items() if count and "lambda" not in name}
+        return {name: count for name, count in totals.items() if count}
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + int(os.environ.get("ZMESH_SEEDS", "1"))))
@@ -104,8 +106,7 @@ def test_every_view_shows_what_has_happened(seed):
         check_commands(mesh, truth)
         address = mesh.start(0, ZMESH, "dashboard", "--no-browser", stdout=subprocess.PIPE).stdout.readline().strip()
         check_page(mesh, truth, address)
-        program.stdin.close()
-        assert program.wait(120) == 0
+        check_exit(mesh, program)
         assert mesh.counts("failed", "died") == truth["failed"]
         assert "unobtainable" in str(mesh.ask("failures"))
         check_prometheus(mesh, truth, address.partition("token=")[2])
@@ -130,9 +131,31 @@ def check_commands(mesh, truth):
     }
     others = [(row["class_name"], row["calls"]) for row in actors if not row["name"] and row["state"] == "ALIVE"]
     assert others == [("ServeReplica:shop:Idle", 0)] * 2
+    (gpu_host,) = (member["node"] for member in mesh.ask("status")["members"] if member["total"].get("GPU"))
+    assert {row["node"] for row in mesh.ask("tasks", "--function", "on_gpu")} == {gpu_host}
+    hosted = {row["function"] for row in mesh.ask("workers") if row["state"] == "serving"}
+    assert hosted <= {"Db", "ServeReplica:shop:Idle", "objective", "loop"}
+    status = mesh.text("status")
+    assert ("services   Serve" in status, "detached" in status) == (True, False)
+    assert mesh.ask("status")["detached"] == []
     for task, line in list(truth["lines"].items())[:3]:
         output = mesh.cluster.hosts.run(0, [ZMESH, "logs", "--task", task]).stdout
         assert (line in output, output.count("cost")) == (True, 1)
+
+
+def check_exit(mesh, program):
+    print(file=program.stdin, flush=True)
+    waiting = program.stdout.readline().strip()
+    until(lambda: mesh.counts("running") == {"unfinished": 1})
+    rows = [line.split() for line in mesh.text("top").splitlines()]
+    heads, row = (next(row for row in reversed(rows) if row[:1] == [name]) for name in ("FUNCTION", "waiting"))
+    assert (row[heads.index("QUEUED")], row[heads.index("WAITING")]) == ("0", "1")
+    program.stdin.close()
+    assert program.wait(120) == 0
+    assert [(row["task_id"], row["state"]) for row in mesh.ask("tasks", "--function", "waiting")] == [
+        (waiting, "CANCELLED")
+    ]
+    until(lambda: mesh.counts("cancelled").items() >= {"unfinished": 1, "waiting": 1}.items())
 
 
 def check_page(mesh, truth, address):
@@ -163,7 +186,7 @@ def check_prometheus(mesh, truth, token):
     mesh.start(0, PROMETHEUS, *options, "--web.listen-address=127.0.0.1:9090")
     done, failed = {}, {}
     for function, outcome, count in mesh.cluster.ask(0, READ_PROMETHEUS, 120):
-        if "lambda" not in function:
+        if outcome != "cancelled":
             totals = done if outcome == "succeeded" else failed
             totals[function] = totals.get(function, 0) + count
     assert (done, failed) == (truth["done"], truth["failed"])

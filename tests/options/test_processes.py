@@ -131,7 +131,8 @@ def test_synchronization_and_the_state_api(tmp_path):
     zmesh.wait([zmesh.remote(chr).remote("x"), zmesh.remote(abs).remote("x")], num_returns=2)
     until(lambda: len(state.list_tasks(limit=1)) == 1 < len(state.list_tasks()))
     until(lambda: len(state.list_failures(limit=1)) == 1 < len(state.list_failures()))
-    until(lambda: len(state.list_actors(limit=1)) == 1 < len(state.list_actors()))
+    actors = [zmesh.remote(num_cpus=0)(type("Idle", (), {})).remote() for _ in range(2)]
+    until(lambda: len(state.list_actors(limit=1)) == 1 < len(actors) <= len(state.list_actors()))
     until(lambda: len(state.list_workers(limit=1)) == 1 < len(state.list_workers()))
     with mock.patch.object(state.Watch, "jobs", return_value={"rows": [{}, {}]}):
         each_matters(state.list_jobs, limit=1)

@@ -49,6 +49,7 @@ class Actor:
         return 1
 
 actor = Actor.options(name="one").remote()
+zmesh.get(Actor.options(name="two", lifetime="detached").remote().ping.remote())
 held = zmesh.get([actor.ping.remote(), *map(fine.remote, range(5))]), zmesh.put(numpy.zeros(1 << 20))
 zmesh.wait([bad.remote(), dies.remote()], num_returns=2)
 group = zmesh.util.placement_group([{"CPU": 1}])

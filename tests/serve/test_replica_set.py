@@ -38,7 +38,7 @@ def test_a_starting_replica_gets_the_latest_user_config(configs, monkeypatch):
         state.clear()
         await reconfigure(value)
 
-    actor = Mock(start=Mock(remote=start), reconfigure=Mock(remote=reconfigure))
+    actor = Mock(start=Mock(options=lambda name: Mock(remote=start)), reconfigure=Mock(remote=reconfigure))
     monkeypatch.setattr(replica_set, "_create_actor", lambda *_: actor)
     monkeypatch.setattr(replica_set, "_scheduling_strategy", lambda: (None, None))
     monkeypatch.setattr("zmesh.serve._controller.replica_set.ManagedReplica.kill", Mock())

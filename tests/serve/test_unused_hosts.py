@@ -75,7 +75,7 @@ def test_an_unused_host_runs_no_serve_process_but_can_call_inspect_and_delete_ap
     assert replica_states() == {"RUNNING": 2}
     assert [application["name"] for application in config()["applications"]] == ["default"]
     assert unused(nodes.all) == idle
-    assert not any(zmesh.lifecycle.status(node.name)["detached"] for node in idle)
+    assert not any(zmesh.lifecycle.status(node.name)["services"] for node in idle)
     serve.delete("default")
     assert not serve.status().applications
     serve.shutdown()

@@ -60,7 +60,7 @@ def worker(pid: int, *runs: tuple[int, float, float, int], count: int = 1, cpu_p
         CLOCK,
         {0: "f"},
         data,
-        {0: "KeyError\0a.py:3\0rows: list of 3\0tb"},
+        {0: "KeyError\0a.py:3\0KeyError: 1\0rows: list of 3\0tb"},
     )
 
 
@@ -70,6 +70,11 @@ def waits(count: int, since: float, why: str = "slot 1 is held by tasks g (1, fo
 
 def overview_of(*rows: Row) -> Any:
     return overview(rows, [], MEMBERS, version="1", now=NOW, since=NOW - 30)
+
+
+def test_tasks_that_wait_for_their_arguments_are_not_queued_work() -> None:
+    now = overview_of(PendingGroup("load", "WAITING", 3, "its arguments", "", 0, NOW - 20, OWNER, 99, 0.0))
+    assert [part["kind"] for part in now["spent"]["parts"]] == ["idle"]
 
 
 def test_cpu_time_breakdown_adds_up_and_separates_starvation_from_idle_time() -> None:

@@ -28,6 +28,7 @@ class Description:
         groups: The names of the actor's concurrency groups.
         is_internal: Whether it is one of zmesh's async actors, whose calls end when nobody awaits them any more.
         own_work: The methods that monitoring leaves out.
+        service: What the user knows an actor of zmesh's own as, or ""; see `own_work`.
     """
 
     name: str
@@ -38,6 +39,7 @@ class Description:
     groups: tuple[str, ...]
     is_internal: bool = False
     own_work: tuple[str, ...] = ()
+    service: str = ""
 
 
 def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
@@ -72,6 +74,7 @@ def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
         groups,
         is_internal,
         ("__zmesh_ready__", "__zmesh_terminate__", *own_work),
+        getattr(cls, "__zmesh_service__", "") if is_own_work(cls) else "",
     )
     return is_async, description
 

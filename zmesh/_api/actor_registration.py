@@ -53,6 +53,8 @@ def register_actor_class(
         "lent": startup_only,
         "name": options.name or "",
     }
+    if is_own_work(cls.__init__):
+        plan[OWN] = True
     if not cls.__module__.startswith("zmesh.") or cls.__module__ == "zmesh.util.queue":  # libraries move their own work
         plan["drain"] = MOVE if options.max_restarts and not all(map(host_of, shapes)) else FINISH
     return session.tasks.register(

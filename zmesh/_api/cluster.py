@@ -26,10 +26,10 @@ def status() -> dict[str, Any]:
     - `labels`: Its labels, as `{label: value}`.
     - `resources`: `{"total": {name: amount}, "available": {name: amount}}`, with memory in bytes. An available amount
       may briefly be negative when blocked tasks resume.
-    - `workers`: A list of dicts with the keys `peer`, `pid`, `state`, `job`, `victim` and `executing`. `state` is
-      "starting", "idle", "attached", "blocked", "detaching", "stopping", or "serving" for an actor. `pid` is None until
-      the process exists. `victim` is the client from which the worker takes tasks, and `executing` says whether it is
-      running user code.
+    - `workers`: A list of dicts with the keys `peer`, `pid`, `state`, `job`, `victim`, `executing` and `internal`.
+      `state` is "starting", "idle", "attached", "blocked", "detaching", "stopping", or "serving" for an actor. `pid` is
+      None until the process exists. `victim` is the client from which the worker takes tasks, `executing` says whether
+      it is running user code, and `internal` whether it hosts an actor that zmesh runs for itself.
     - `clients`: A list of dicts with the keys `peer`, `kind` and `pid`. `kind` is "driver", "worker", "observer", or
       "owner" for a worker that owns detached actors.
     - `demands`: A list of dicts with the keys `client`, `job`, `shape`, `placement_group`, `workers`, `attached`,
@@ -40,9 +40,10 @@ def status() -> dict[str, Any]:
     - `memory_used`: The fraction of memory in use at the last check, from 0 to 1.
     - `objects`: The number of objects whose references the node counts.
     - `names`: A list of `(namespace, name)` for the actors registered at this node.
-    - `detached`: A list of dicts for the detached actors created on this node, with the keys `name`, `namespace`,
+    - `detached`: A list of dicts for your detached actors created on this node, with the keys `name`, `namespace`,
       `class_name`, `actor_id`, `state`, `node` and `owner`. `state` is "pending", "alive", "restarting" or "dead", and
       `node` is where the actor runs.
+    - `services`: The names of what zmesh keeps running for you on this node, such as "Serve".
     - `offline`: The remote programs whose machines are offline, with `node`, `host`, `program`, and the `seconds` that
       have passed of their `limit`.
     - `copies`: The number of copies held of other hosts' objects.

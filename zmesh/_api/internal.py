@@ -5,6 +5,7 @@ Each function connects to a mesh first if this process has no session yet.
 
 import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
@@ -100,6 +101,22 @@ def was_away(began_s: float, deadline: float) -> bool:
 def withdraw_call(ref: ObjectRef[Any]) -> None:
     """Cancel an actor call unless it has started. Unlike after `cancel`, one that has started keeps its outcome."""
     ref._session.withdraw(ref._entry)
+
+
+def shown_as_task(is_success: Callable[[BaseException], bool]) -> AbstractContextManager[None]:
+    """Return a context whose block monitoring shows as a task, with the name of this process's actor.
+
+    This is for an actor that runs the user's code in one thread, and all of whose methods are `own_work`.
+
+    Args:
+        is_success: Returns whether an exception is a normal end. Otherwise the task has failed, or with a
+            KeyboardInterrupt has been cancelled.
+    """
+    worker = getattr(get_current(), "worker", None)
+    if worker is None or worker.has_terminal or worker.actor is None:
+        return nullcontext()
+    context: AbstractContextManager[None] = worker.shown_as_task(is_success)
+    return context
 
 
 def describe_mounts(found: Sequence[str]) -> tuple[str, bool]:

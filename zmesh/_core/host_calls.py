@@ -20,6 +20,7 @@ class HostCalls:
         black_box: Reads the shared-memory status record of the worker in a slot. Returns None if that worker has never
             run user code.
         label: Takes a worker's slot, and returns the name of that worker's current or most recent function.
+        is_own_work: Likewise, returns whether that is zmesh's own work.
         reserve, release: Reserve and free bytes of the store for inline values.
         segment_state: Returns a segment's Residency, or None if it is unknown; see _core/store/spilling.py.
         has_segments: Returns whether this node stores any segment that a given process wrote.
@@ -54,6 +55,7 @@ class HostCalls:
     python: str = ""
     black_box: Callable[[int], Executing | None] = lambda slot: None
     label: Callable[[int], str] = lambda slot: ""
+    is_own_work: Callable[[int], bool] = lambda slot: False
     reserve: Callable[[int], bool] = lambda nbytes: True
     release: Callable[[int], None] = lambda nbytes: None
     segment_state: Callable[[int], str | None] = lambda segment: "resident"

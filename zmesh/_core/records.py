@@ -61,6 +61,9 @@ class StoredBlob:
 
 
 IS_EXIT = "_is_exit"  # among the attributes of an actor's error: it was stopped on purpose, so no call counts as failed
+# Among the attributes of a stopped task's error: its owner does not report it to monitoring, because a worker or node
+# has recorded the run, or because the call has been withdrawn to run elsewhere.
+IS_UNLISTED = "_is_unlisted"
 
 
 class Spec:

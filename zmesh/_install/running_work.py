@@ -11,7 +11,7 @@ from zmesh.watch.watch import Watch
 
 TIMEOUT_S = 10.0
 QUERIES_MAX = 4  # each waits 1.5 s for a busy process
-SERVE, SYSTEM = "serve", "_zmesh"  # the namespaces of zmesh's own actors
+SERVE = "Serve"  # among a node's services
 
 
 def survey(name: str) -> dict[str, Any]:
@@ -25,7 +25,7 @@ def survey(name: str) -> dict[str, Any]:
             work += _detached(status)
         elif member["node"] in members:
             work.append(f"whatever runs on {member['host']}, which does not respond")
-    if any(actor["namespace"] == SERVE for _, status in replies if status for actor in status["detached"]):
+    if any(SERVE in status["services"] for _, status in replies if status):
         work += [f"application {application}" for application in zmesh.serve.status().applications]
     for pool in pools.list_pools(name):
         work.append(f"autoscaling pool {pool['name']}, whose hosts nobody would stop: run `zmesh pool remove` first")
@@ -46,8 +46,9 @@ def _programs_and_jobs() -> Iterator[str]:
 
 def _detached(status: dict[str, Any]) -> Iterator[str]:
     for actor in status["detached"]:
-        if actor["state"] != "dead" and actor["namespace"] not in (SERVE, SYSTEM):
+        if actor["state"] != "dead":
             yield f"detached actor {actor['name'] or actor['actor_id']} ({actor['class_name']})"
+    yield from (service for service in status["services"] if service != SERVE)
     for group in status["placement_groups"].values():
         if group["state"] != "REMOVED":
             yield f"placement group {group['name'] or group['placement_group_id']}"

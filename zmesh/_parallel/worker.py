@@ -67,6 +67,7 @@ class Worker:
 
     __zmesh_runs_tasks__ = True  # for the rule of shared files, its calls count as tasks
 
+    @own_work
     def __init__(self, inherited: Inherited, initial: "list[ObjectRef[Any]]") -> None:
         # The authkey is needed to connect to the program's managers.
         process.current_process().authkey = inherited.authkey

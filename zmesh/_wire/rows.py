@@ -15,7 +15,7 @@ from zmesh._base.dataclass import dataclass, fields_of
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
 from zmesh._wire.messages.monitoring import Time
 from zmesh._wire.messages.waiting import WaitKind
-from zmesh._wire.runs import RUN, RUN_BYTES
+from zmesh._wire.runs import RUN, RUN_BYTES, name_objects, reason_of
 from zmesh._wire.schema import Check, Count, Empty, Size, validator_for
 
 
@@ -127,6 +127,7 @@ class FunctionStats(Row):
     total_s: Time = 0.0
     longest_s: Time = 0.0
     running: Size = 0
+    untimed: Size = 0  # how many of `runs` have no run time, because only their owner has reported them
 
 
 @dataclass(slots=True)
@@ -139,7 +140,7 @@ class DurationHistogram(Row):
 
 @dataclass(slots=True)
 class FailureGroup(Row):
-    """Failures with the same function, exception class and line. The last three fields describe the latest failure."""
+    """Failures with the same function, exception class and line. The last four fields describe the latest failure."""
 
     KIND = "failure"
     TIMESTAMPS = ("first_at", "last_at")
@@ -153,6 +154,7 @@ class FailureGroup(Row):
     traceback: str
     owner: PeerID
     seq: Size
+    reason: str = ""  # see `reason_of` in runs.py
 
 
 @dataclass(slots=True)
@@ -178,6 +180,8 @@ class WorkerInfo(ProcessRow):
     task: TaskKey | tuple[()]
     since: Time
     private_bytes: Size
+    actor: ObjectID | Empty = b""
+    is_internal: bool = False  # whether that actor is zmesh's own
 
 
 @dataclass(slots=True)
@@ -288,7 +292,7 @@ class PendingTask(Row):
 
 @dataclass(slots=True)
 class FailedTask(Row):
-    """Tasks whose failure no worker has recorded. Their owner sends this row in Keep, and a node then reports it."""
+    """Tasks whose failure or cancellation no worker has recorded. Their owner sends this row to a node in Keep."""
 
     KIND = "failed"
     TIMESTAMPS = ("submitted_at", "ended_at")
@@ -296,13 +300,18 @@ class FailedTask(Row):
     job: PeerID
     attempt: Count
     function: str
-    error_type: str
+    error_type: str  # "" if they were cancelled
     error: str
     call_site: str
     submitted_at: Time
     ended_at: Time = 0.0
     cause: TaskKey | tuple[()] = ()  # the task whose failed result was an argument
     count: Size = 1
+
+    @property
+    def reason(self) -> str:
+        """The error in one line, with short IDs."""
+        return reason_of(name_objects(self.error, lambda oid: ""))
 
 
 @dataclass(slots=True)
@@ -365,7 +374,7 @@ class Dependents(Row):
 
 @dataclass(slots=True)
 class DebugSession(ProcessRow):
-    """A task that has called `breakpoint()`."""
+    """A task that is paused in the debugger."""
 
     KIND = "debug"
     TIMESTAMPS = ("since",)
@@ -376,6 +385,7 @@ class DebugSession(ProcessRow):
     state: DebugState
     output: str
     output_end: Size  # the number of characters that pdb has printed in total
+    task: TaskKey | tuple[()] = ()
 
 
 @dataclass(slots=True)

@@ -35,6 +35,7 @@ FINISHED, FAILED, CANCELLED, DIED, RUNS = map(int, RunOutcome)
 
 # The limit on the length of a function's name; it leaves a few bytes unused in the run log's name field.
 NAME_BYTES_MAX = 112
+REASON_CHARS_MAX = 400
 
 
 def cpu_permille(cpu_s: float, busy_s: float) -> int:
@@ -42,10 +43,16 @@ def cpu_permille(cpu_s: float, busy_s: float) -> int:
     return max(0, min(round(1000 * cpu_s / max(busy_s, 1e-6)), 0xFFFF))
 
 
-def error_parts(text: str) -> tuple[str, str, str, str]:
-    """Split a recorded, NUL-separated error string into (class, file:line, arguments, traceback)."""
-    kind, location, arguments, traceback = (text.split("\0", 3) + 4 * [""])[:4]
-    return kind, location, arguments, traceback
+def error_parts(text: str) -> tuple[str, str, str, str, str]:
+    """Split a recorded, NUL-separated error string into (class, file:line, reason, arguments, traceback)."""
+    kind, location, reason, arguments, traceback = (text.split("\0", 4) + 5 * [""])[:5]
+    return kind, location, reason, arguments, traceback
+
+
+def reason_of(message: str) -> str:
+    """Return the line of an error's message that lists show."""
+    line = message.strip().partition("\n")[0].replace("\0", " ")
+    return line if len(line) <= REASON_CHARS_MAX else f"{line[: REASON_CHARS_MAX - 1]}…"
 
 
 def matches_function(name: str, function: str) -> bool:

@@ -11,7 +11,6 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._base.validation import as_integer
-from zmesh._jobs.hosts import manager_name
 from zmesh._options.limits import HEAD_RESOURCE
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import INLINE, STORED
@@ -149,19 +148,12 @@ def _job(job: Any) -> Row:
     )
 
 
-def _is_job_manager(actor: Any) -> bool:
-    """Return whether this is an actor that Ray lacks. It never exits, and its calls would fill a listing's limit."""
-    return bool(actor["name"] == manager_name(actor["node"]))
-
-
 def _actors(watch: Watch) -> list[Row]:
-    actors = [row for row in watch.actors(limit=ROWS_MAX)["rows"] if not _is_job_manager(row)]
-    return [_row(actor, ray_namespace=actor["namespace"]) for actor in actors]
+    return [_row(actor, ray_namespace=actor["namespace"]) for actor in watch.actors(limit=ROWS_MAX)["rows"]]
 
 
 def _tasks(watch: Watch) -> list[Row]:
-    managers = {actor["actor_id"] for actor in watch.actors(limit=ROWS_MAX)["rows"] if _is_job_manager(actor)}
-    return [_task(task) for task in watch.tasks(limit=ROWS_MAX)["rows"] if task["actor_id"] not in managers]
+    return [_task(task) for task in watch.tasks(limit=ROWS_MAX)["rows"]]
 
 
 _ROWS: dict[str, Callable[[Watch], list[Row]]] = {

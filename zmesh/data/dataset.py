@@ -712,7 +712,7 @@ class Dataset:
 
     def to_pandas_refs(self) -> "list[ObjectRef[pandas.DataFrame]]":
         """Return an object ref to a `pandas.DataFrame` for each block."""
-        convert = remote(to_batch)
+        convert = remote(name="to_pandas_refs")(to_batch)
         return [convert.remote(ref, "pandas", writable=True) for ref in self.to_arrow_refs()]
 
     @overload
@@ -721,7 +721,7 @@ class Dataset:
     def to_numpy_refs(self, *, column: str) -> "list[ObjectRef[np.ndarray[Any, Any]]]": ...
     def to_numpy_refs(self, *, column: str | None = None) -> "list[ObjectRef[Any]]":
         """Return an object ref to a dict of arrays for each block, or to the array of `column` if it is given."""
-        convert = remote(to_arrays)
+        convert = remote(name="to_numpy_refs")(to_arrays)
         return [convert.remote(ref, column) for ref in self.to_arrow_refs()]
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._base.log import warn
+from zmesh._base.own_work import own_work
 from zmesh.rl._learners.sharding import PeerLostError
 from zmesh.train._execution.worker import RankWorker
 from zmesh.train.context import get_context
@@ -43,6 +44,7 @@ class Learner(RankWorker):
     prepare = None
     shares_gpus = True
 
+    @own_work
     def function(self, gpus: float) -> None:
         """Select a device and join the process group."""
         self._device = str(get_device()) if gpus else "cpu"

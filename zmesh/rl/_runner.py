@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from zmesh._base.log import warn
+from zmesh._base.own_work import own_work
 from zmesh.exceptions import EnvError
 from zmesh.rl._callbacks import Callbacks
 from zmesh.rl._episodes import SingleAgentEpisode, episode_id
@@ -71,6 +72,7 @@ class EnvRunner:
         number: The runner's index, or None if it runs in the driver.
     """
 
+    @own_work
     def __init__(
         self,
         factory: EnvFactory,
@@ -339,6 +341,7 @@ class EnvRunner:
                     self._steps += step - steps
                     raise EnvError(f"{self._location(env_index)}: {name} is {values[tuple(bad[0])]}")
 
+    @own_work
     def close(self) -> None:
         """Close the environments. Errors are only logged, so that the trained policy is not lost."""
         for env in self._envs:

@@ -180,14 +180,15 @@ class DeploymentHandle:
     def _sender(self, args: Any, kwargs: Any, request_context: RequestContext) -> SendRequest:
         """Return a function that sends this request to a given replica."""
         method = self._options.method_name
-        return lambda replica: replica.call.remote(method, *request_context, *args, **kwargs)
+        return lambda replica: replica.method(method).remote(method, *request_context, *args, **kwargs)
 
     async def _stream(self, args: Any, kwargs: Any, request_context: RequestContext) -> AsyncIterator[Any]:
         args, kwargs = await resolve_arguments(args, kwargs)
         pool = await self._pool()
 
         def send(replica: RunningReplica) -> Any:
-            call = replica.actor.stream.options(generator_backpressure=STREAM_BACKPRESSURE)
+            name = replica.task_name(self._options.method_name)
+            call = replica.actor.stream.options(generator_backpressure=STREAM_BACKPRESSURE, name=name)
             return call.remote(self._options.method_name, *request_context, *args, **kwargs)
 
         async for item in pool.stream(send, self._sticky, idempotent=request_context.repeatable or None):

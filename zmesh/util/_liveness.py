@@ -12,6 +12,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._base.own_work import own_work
 from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh.actor import ActorHandle
 from zmesh.exceptions import MeshError
@@ -23,6 +24,7 @@ ACTOR_OPTIONS = {"num_cpus": 0, "max_concurrency": 1_000_000}
 _connected: "set[TrackedCaller]" = set()
 
 
+@own_work
 class CallerTracker:
     """Base class for the actor. Subclasses override `on_disconnect`. Runs in the actor's event loop."""
 

@@ -5,6 +5,7 @@ import queue
 from typing import Any, Generic, TypeVar
 
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh._base.validation import as_integer
 from zmesh.actor import ActorHandle, kill
 from zmesh.exceptions import ConfigError
@@ -23,6 +24,7 @@ class Full(queue.Full):
     """The queue had no free slot within the timeout. A subclass of `queue.Full`."""
 
 
+@own_work
 class _QueueActor:
     """Holds the items of a Queue."""
 

@@ -21,7 +21,7 @@ from zmesh._wire.rows import (
     run_at,
 )
 from zmesh._wire.runs import DIED, FAILED, RUN, RUNS, cpu_permille, name_objects
-from zmesh.watch._tasks import task_id
+from zmesh.watch._tasks import paused_text, task_id
 from zmesh.watch.schema import FailureRow, FunctionRow, Now, Part, Wait
 
 SPENT_S = 60.0  # the CPU time breakdown covers this many seconds
@@ -34,7 +34,7 @@ STARVED_MIN_S = 0.5
 # The reason that a task's owner gives for a wait contains this phrase if the task is queued only behind other calls of
 # the same function.
 BEHIND = "run other calls of it"
-NETWORK = "the network"
+NETWORK, ARGUMENTS, DEBUGGER = "the network", "its arguments", "a debugger"  # values of `Wait.what`
 WAITS_MAX, FAILURES_MAX, FUNCTIONS_MAX = 50, 20, 50
 
 
@@ -53,6 +53,7 @@ def failure_rows(rows: Iterable[Row], names: Mapping[str, str]) -> list[FailureR
                 "last_s": row.last_at,
                 "nodes": hosts,
                 "node_names": [names.get(host, "") for host in hosts],
+                "reason": redact(row.reason),
                 "error": redact(row.traceback),
                 "task_id": task_id(row.owner, row.seq),
             }
@@ -86,8 +87,9 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
     waits: list[Wait] = []
     for row in rows:
         if isinstance(row, DebugSession):
-            why = f"{row.function} is paused at {row.location}: `zmesh debug` opens its debugger"
-            waits.append(_other_wait(1, row.function, "a debugger", why, row.since))
+            wait = _other_wait(1, row.function, DEBUGGER, paused_text(row), row.since)
+            wait["task_id"] = task_id(*row.task) if row.task else ""
+            waits.append(wait)
         elif isinstance(row, PendingGroup) and row.state != "RUNNING":
             count = row.count
             # A task that was sent to a worker starts soon, so it does not count as waiting. An actor call counts as
@@ -182,7 +184,7 @@ def function_rows(rows: Sequence[Row], cpus: float) -> list[FunctionRow]:
         row["done"] = stats.runs - stats.failed - stats.cancelled - stats.died
         row["failed"], row["cancelled"], row["died"] = stats.failed, stats.cancelled, stats.died
         row["running"], row["total_s"], row["longest_s"] = stats.running, stats.total_s, stats.longest_s
-        row["mean_s"] = stats.total_s / stats.runs if stats.runs else 0.0
+        row["mean_s"] = stats.total_s / max(1, stats.runs - stats.untimed)
     for group in of_type(PendingGroup, rows):
         row = row_for(group.function)
         if group.state == "RUNNING":  # actor calls, which the nodes' counters do not include
@@ -278,11 +280,11 @@ def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> di
         why = max(network, key=lambda host: host["seconds"])["why"]
         parts.append({"kind": "copy", "seconds": copying, "why": name_objects(why, _function_lookup(rows))})
         idle -= copying
-    waiting = [wait["since_s"] for wait in waits if wait["since_s"]]
-    since = max(now - SPENT_S, min(waiting, default=now))
+    queued = [wait for wait in waits if wait["what"] not in (ARGUMENTS, DEBUGGER)]
+    since = max(now - SPENT_S, min((wait["since_s"] for wait in queued if wait["since_s"]), default=now))
     starved = min(idle, max(0.0, cpus * (now - since) - copying - sum(_seconds(rows, since, now).values())))
     if starved > STARVED_MIN_S:
-        parts.append({"kind": "starved", "seconds": starved, "why": f"{waits[0]['count']:,} x {waits[0]['why']}"})
+        parts.append({"kind": "starved", "seconds": starved, "why": f"{queued[0]['count']:,} x {queued[0]['why']}"})
         idle -= starved
     parts.append({"kind": "idle", "seconds": idle})
     return {"span_s": SPENT_S, "core_s": sum(part["seconds"] for part in parts), "parts": parts}

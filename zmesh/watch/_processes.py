@@ -25,20 +25,23 @@ _LAST_WORDS = {"left": "it was stopped", "dead": "it stopped responding"}
 
 
 def worker_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[WorkerRow]:
-    """Return the workers, starting with the one whose task has run longest. Idle workers come last."""
+    """Return the workers, except zmesh's own actors. The one whose task has run longest is first, idle ones last."""
+    paused = {row.process.peer for row in of_type(DebugSession, rows)}
     workers: list[WorkerRow] = [
         {
             "node": row.process.node.hex(),
             "node_name": names.get(row.process.node.hex(), ""),
             "pid": row.process.pid,
-            "state": row.state,
+            "state": "paused" if row.process.peer in paused else row.state,
             "function": row.function,
             "task_id": task_id(*row.task) if row.task else "",
+            "actor_id": row.actor.hex(),
             "since_s": row.since or None,
             "memory": row.private_bytes,
             "job": row.process.job.hex() if any(row.process.job) else "",
         }
         for row in of_type(WorkerInfo, rows)
+        if not row.is_internal
     ]
     return sorted(workers, key=lambda worker: (not worker["task_id"], worker["since_s"] or 0.0))
 

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from zmesh._base.urls import redact
 from zmesh._wire.rows import (
     CallSite,
+    DebugSession,
     FailedTask,
     PendingTask,
     ProcessIdentity,
@@ -33,7 +34,7 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
     """Return one row per task attempt: the longest running first, then failed and waiting ones, then the most recent.
 
     Args:
-        rows: WorkerRuns, WorkerInfo, PendingTask, FailedTask, SubmissionTime and CallSite rows.
+        rows: WorkerRuns, WorkerInfo, PendingTask, FailedTask, SubmissionTime, CallSite and DebugSession rows.
         names: Node names, by node ID.
     """
     submitted = {row.task: row.submitted_at for row in of_type(SubmissionTime, rows)}
@@ -55,7 +56,10 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
     tasks += [
         _failed_row(row) for row in of_type(FailedTask, rows) if (task_id(*row.task), row.attempt) not in by_attempt
     ]
+    paused = {task_id(*row.task): paused_text(row) for row in of_type(DebugSession, rows) if row.task}
     for task in tasks:
+        if task["state"] == "RUNNING":
+            task["waits_for"] = paused.get(task["task_id"], "")
         owner, seq = bytes.fromhex(task["task_id"][:32]), int(task["task_id"][32:], 16)
         if not task["submitted_s"]:
             task["submitted_s"] = submitted.get((owner, seq)) or None
@@ -66,6 +70,11 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
             task["submitted_s"] = min(task["submitted_s"], started)
         task["made_at"] = task["made_at"] or call_sites.get((owner, task["function"]), "")
     return sorted(tasks, key=_position)
+
+
+def paused_text(session: DebugSession) -> str:
+    """Say that a task waits in the debugger."""
+    return f"{session.function} is paused in the debugger at {session.location}: `zmesh debug` attaches to it"
 
 
 def _position(task: TaskRow) -> tuple[int, float]:
@@ -80,7 +89,7 @@ def run_rows(row: WorkerRuns, names: Mapping[str, str]) -> list[TaskRow]:
     for run in iter_runs(row.data):
         name = row.functions.get(run.function, "")
         error_text = row.errors.get(run.error_position, "") if run.outcome in (FAILED, DIED) else ""
-        error_type, _, arguments, traceback = error_parts(error_text)
+        error_type, _, reason, arguments, traceback = error_parts(error_text)
         tasks.append(
             {
                 "task_id": task_id(run.owner, run.seq),
@@ -99,6 +108,7 @@ def run_rows(row: WorkerRuns, names: Mapping[str, str]) -> list[TaskRow]:
                 "ended_s": None if run.outcome == RUNS else run.ended_at + row.clock,
                 "waits_for": "",
                 "error_type": error_type,
+                "reason": redact(reason),
                 "error": redact(traceback),
                 "arguments": arguments,
                 "made_at": "",
@@ -138,6 +148,7 @@ def _pending_row(row: PendingTask, names: Mapping[str, str], workers: Mapping[by
         "ended_s": None,
         "waits_for": row.reason,
         "error_type": "",
+        "reason": "",
         "error": "",
         "arguments": "",
         "made_at": row.call_site,
@@ -146,14 +157,14 @@ def _pending_row(row: PendingTask, names: Mapping[str, str], workers: Mapping[by
 
 
 def _failed_row(row: FailedTask) -> TaskRow:
-    """Return the row of a task whose failure no worker has recorded."""
+    """Return the row of a task whose failure or cancellation no worker has recorded."""
     owner, seq = row.task
     return {
         "task_id": task_id(owner, seq),
         "attempt": row.attempt,
         "name": row.function,
         "function": row.function,
-        "state": "FAILED",
+        "state": "FAILED" if row.error_type else "CANCELLED",
         "node": "",
         "node_name": "",
         "pid": 0,
@@ -165,6 +176,7 @@ def _failed_row(row: FailedTask) -> TaskRow:
         "ended_s": row.ended_at,
         "waits_for": "",
         "error_type": row.error_type,
+        "reason": redact(row.reason),
         "error": redact(row.error),
         "arguments": "",
         "made_at": row.call_site,

@@ -150,8 +150,9 @@ def _add_task_metrics(registry: _Families, node: str, rows: Sequence[Row]) -> No
 
 
 def _add_process_metrics(registry: _Families, node: str, rows: Sequence[Row]) -> None:
+    workers = [row for row in of_type(WorkerInfo, rows) if not row.is_internal]
     for name, text, states in (
-        ("zmesh_workers", "Worker processes by state.", [row.state for row in of_type(WorkerInfo, rows)]),
+        ("zmesh_workers", "Worker processes by state.", [row.state for row in workers]),
         ("zmesh_actors", "Actors by state.", [row.state for row in of_type(ActorInfo, rows)]),
         ("zmesh_jobs", "Connected programs.", ["running" for _ in of_type(DriverInfo, rows)]),
     ):

@@ -28,8 +28,9 @@ class TaskRow(TypedDict):
     submitted_s: float | None  # None if the submission time is no longer known
     started_s: float | None
     ended_s: float | None
-    waits_for: str  # why a task that could run has not started yet; "" for other tasks
+    waits_for: str  # why a task has not started yet, or where it is paused in the debugger; "" for other tasks
     error_type: str
+    reason: str  # the error in one line
     error: str  # the traceback, "" if there is none
     arguments: str  # types and sizes of a failed run's arguments: "rows: list of 3"
     made_at: str
@@ -55,6 +56,7 @@ class FailureRow(TypedDict):
     last_s: float
     nodes: list[str]  # the IDs of the nodes on which the failures occurred
     node_names: list[str]
+    reason: str  # the latest failure's error in one line
     error: str  # the traceback of the latest failure
     task_id: str  # the task that failed most recently
 
@@ -65,9 +67,10 @@ class WorkerRow(TypedDict):
     node: str  # the ID of the worker's node
     node_name: str
     pid: int
-    state: str  # the worker's state, with the same values as in `zmesh.status()`
+    state: str  # the worker's state, as in `zmesh.status()`, or "paused" in the debugger
     function: str  # the current or most recent function
     task_id: str  # the current task; "" if the worker is idle
+    actor_id: str  # "" unless the worker hosts an actor
     since_s: float | None  # when the current task started
     memory: int  # bytes of memory that are not shared with other processes
     job: str

@@ -261,7 +261,7 @@ class Watch:
     def _rows(
         self, nodes: list[str], filters: dict[str, Any], since: float, limit: int
     ) -> tuple[list[TaskRow], int, list[str]]:
-        what = _kinds(WorkerRuns, PendingTask, FailedTask, WorkerInfo)
+        what = _kinds(WorkerRuns, PendingTask, FailedTask, WorkerInfo, DebugSession)
         result = self._observer.query(nodes, what, filters=filters, since=since, limit=limit)
         rows = task_rows(result.rows, self.names())
         unknown = [row["task_id"] for row in rows[:SUBMISSIONS_MAX] if row["submitted_s"] is None or not row["made_at"]]
@@ -295,6 +295,8 @@ class Watch:
         rows.sort(key=lambda row: (row["attempt"], row["ended_s"] is None))
         has_ended = rows[-1]["state"] in ("FINISHED", "FAILED", "CANCELLED")
         why, dependents = ([], []) if has_ended else self._reasons(wanted + bytes(4))
+        if rows[-1]["state"] == "RUNNING" and rows[-1]["waits_for"]:  # it is paused in the debugger
+            why = [rows[-1]["waits_for"]]
         if rows[-1]["state"] == "FAILED":
             failed = self._observer.query(
                 self._live_nodes(), _kinds(FailedTask), filters={"task": wanted}, limit=DEPENDENTS_MAX
@@ -428,7 +430,7 @@ class Watch:
         """
         limit = as_integer("limit", limit, maximum=INT32_MAX)
         job = self._expand_id(job)
-        result = self._observer.query(self._live_nodes(), _kinds(WorkerInfo), limit=TRACE_MAX)
+        result = self._observer.query(self._live_nodes(), _kinds(WorkerInfo, DebugSession), limit=TRACE_MAX)
         rows = [
             worker
             for worker in worker_rows(result.rows, self.names())
@@ -511,6 +513,8 @@ class Watch:
         if self._observer.query(self._live_nodes(), _kinds(WorkerRuns), filters=filters, limit=1).rows:
             return creation
         if self.task(creation.hex()):
+            return creation
+        if any(row["actor_id"] == filters["actor"].hex() for row in self.actors(limit=ROWS_MAX)["rows"]):
             return creation
         raise ConfigError(f"no actor {actor!r} has run in this mesh: `zmesh actors` lists the actors")
 

@@ -123,9 +123,9 @@ def test_every_row_type_survives_the_wire() -> None:
     node, peer, actor = b"n" * 8, b"p" * 16, b"a" * 28
     process, task = (node, 7, peer, b"j" * 16), (peer, 9)
     packed = [
-        ("function", "f", 9, 1, 2, 3, 4.0, 0.5, 6),
+        ("function", "f", 9, 1, 2, 3, 4.0, 0.5, 6, 1),
         ("duration", (1, 2)),
-        ("failure", "f", "KeyError", "a.py:1", 2, 1.0, 2.0, (node,), "traceback", peer, 9),
+        ("failure", "f", "KeyError", "a.py:1", 2, 1.0, 2.0, (node,), "traceback", peer, 9, "KeyError: 1"),
         ("runs", process, actor, 1.0, {0: "f"}, bytes(RUN_BYTES), {1: "error"}),
         ("open", "f", "QUEUED", 3, "CPU 1", "reason", 1, 1.0, peer, 9, 0.5),
         ("task", task, 0, "f", "SENT", 1.0, "reason", (), b"", "a.py:1", peer),
@@ -135,12 +135,12 @@ def test_every_row_type_survives_the_wire() -> None:
         ("call", peer, "f", "a.py:1"),
         ("why", "reason", 1),
         ("next", "f", 2, task),
-        ("worker", process, "idle", "f", task, 1.0, 4096),
+        ("worker", process, "idle", "f", task, 1.0, 4096, actor, False),
         ("metric", "gauge", "name", "help", "", {"a": "b"}, 0.5, 1.0),
         ("job", process, "python a.py", 1.0, "job-1", "laptop"),
         ("host", node, {"memory": 1}),
         ("line", process, 1.0, "f", 1, "text"),
-        ("debug", process, 1, "f", "a.py:1", 1.0, "asks", "(Pdb) ", 6),
+        ("debug", process, 1, "f", "a.py:1", 1.0, "asks", "(Pdb) ", 6, task),
         ("profile", process, {"stack": 1}),
         ("text", node, 7, "worker", "stacks"),
         ("told", "job", "{}"),

@@ -12,6 +12,7 @@ from zmesh._core.records import LEASED, Entry, Inputs, Task
 from zmesh._core.roles.blocking import BLOCK_AFTER_S
 from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.roles.worker import WorkerCore
+from zmesh._core.tasks.execution import NOT_STARTED
 from zmesh._core.tasks.thief import LINKS_MAX
 from zmesh._core.tasks.unschedulable import INFEASIBLE_GRACE_S
 from zmesh._core.timers import Timers
@@ -680,7 +681,7 @@ def test_cancel_drops_a_queued_task_and_interrupts_a_running_task_but_ignores_an
     worker.core.next(0.0)
     worker.receive(D, m.Cancel(2, 0, False))
     (done,) = worker.take_sent()
-    assert done.results == [(2, 0, m.ERROR, ("TaskCancelledError", "it was cancelled before it started", {}))]
+    assert done.results == [(2, 0, m.ERROR, NOT_STARTED)]
     worker.receive(D, m.Cancel(1, 0, True))
     assert worker.did(Interrupt) == [Interrupt(D, 1, 0)]
     worker.receive(D, m.Cancel(77, 0, True))

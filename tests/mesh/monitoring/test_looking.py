@@ -3,6 +3,7 @@
 import asyncio
 import ctypes
 import functools
+import gc
 import os
 import subprocess
 import sys
@@ -13,8 +14,11 @@ import pytest
 
 import zmesh
 from tests.until import until
+from zmesh._api import internal
+from zmesh._core.monitoring.own_failures import CANCELLED_DELAY_S
 from zmesh._system import IS_LINUX
 from zmesh.util.multiprocessing import Pool
+from zmesh.util.placement_group import placement_group, remove_placement_group
 from zmesh.watch.watch import Watch
 
 
@@ -26,6 +30,10 @@ def watch():
 
 def await_running(watch, ref):
     until(lambda: watch.task(ref.task_id()).get("state") == "RUNNING")
+
+
+def cancelled(watch):
+    return sorted(row["task_id"] for row in watch.tasks(state="CANCELLED")["rows"])
 
 
 def printed(watch, **filters):
@@ -141,6 +149,99 @@ def test_cancelling_and_killing_unfinished_work_is_no_failure(watch):
         with pytest.raises(zmesh.exceptions.MeshError):
             zmesh.get(ref)
     assert (watch.now()["tasks"]["failed"], watch.failures()["rows"]) == (0, [])
+    until(lambda: cancelled(watch) == sorted(ref.task_id() for ref in refs))
+    assert sum(row["cancelled"] for row in watch.now()["functions"]) == len(refs)
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_each_cancelled_task_is_counted_once_however_far_it_got(watch, force):
+    sleep = zmesh.remote(time.sleep).options(num_cpus=2)
+    await_running(watch, running := sleep.remote(60))
+    queued, waiting = [sleep.remote(60) for _ in range(300)], sleep.remote(running)
+    until(lambda: [watch.now()["tasks"][key] for key in ("running", "queued", "waiting")] == [1, 300, 1])
+    for ref in *queued, running:
+        zmesh.cancel(ref, force=force)
+    zmesh.wait([waiting])
+    until(lambda: [(row["cancelled"], row["failed"]) for row in watch.now()["functions"]] == [(302, 0)])
+    assert sum(row["count"] for row in watch.tasks(state="CANCELLED", limit=1000)["rows"]) == 302
+    (row,) = watch.now()["functions"]
+    assert row["mean_s"] == row["longest_s"], "tasks that never ran have no run time"
+
+
+@pytest.mark.skipif(not IS_LINUX, reason="elsewhere, the CPU time of a dead worker is unknown")
+def test_a_killed_task_has_used_only_its_cpu_time(watch):
+    await_running(watch, ref := zmesh.remote(time.sleep).remote(60))
+    time.sleep(1)
+    zmesh.cancel(ref, force=True)
+    until(lambda: cancelled(watch))
+    assert sum(part["seconds"] for part in watch.now()["spent"]["parts"] if part["kind"] == "function") < 0.5
+
+
+def test_a_dead_actor_without_handles_stays_listed_if_it_has_a_name_or_has_failed(watch):
+    @zmesh.remote
+    class Db:
+        def crash(self):
+            os._exit(3)
+
+    killed, named, crashed = Db.remote(), Db.options(name="cache").remote(), Db.remote()
+    zmesh.get([killed.__zmesh_ready__.remote(), named.__zmesh_ready__.remote()])
+    zmesh.kill(killed), zmesh.kill(named)
+    with pytest.raises(zmesh.exceptions.ActorDiedError):
+        zmesh.get(crashed.crash.remote())
+    del killed, named, crashed
+    gc.collect()
+    until(lambda: len(watch.actors()["rows"]) == 2)
+    causes = {row["name"]: row["why"] for row in watch.actors(state="DEAD")["rows"]}
+    assert ("zmesh.kill" in causes["cache"], "exited with code 3" in causes[""]) == (True, True)
+
+
+def test_calls_that_a_pool_moves_to_another_worker_are_not_cancelled(watch):
+    @zmesh.remote
+    class Slow:
+        def wait(self):
+            time.sleep(0.5)
+
+    actor = Slow.remote()
+    internal.withdraw_call(unsent := actor.wait.remote())
+    zmesh.get(actor.__zmesh_ready__.remote())
+    refs = [unsent, actor.wait.remote(), actor.wait.remote()]
+    internal.withdraw_call(refs[-1])
+    zmesh.wait(refs, num_returns=3)
+    time.sleep(2 * CANCELLED_DELAY_S)
+    assert cancelled(watch) == []
+
+
+def test_removing_a_placement_group_is_no_failure(watch):
+    group = placement_group([{"CPU": 1}])
+    sleep = zmesh.remote(time.sleep).options(placement_group=group)
+    await_running(watch, running := sleep.remote(60))
+    refs = [running, sleep.remote(60)]
+    remove_placement_group(group)
+    for ref in refs:
+        with pytest.raises(zmesh.exceptions.TaskPlacementGroupRemovedError):
+            zmesh.get(ref)
+    until(lambda: cancelled(watch) == sorted(ref.task_id() for ref in refs))
+    assert (watch.now()["tasks"]["failed"], watch.failures()["rows"]) == (0, [])
+
+
+def test_the_reason_of_a_failure_is_the_message_that_the_program_gets(watch):
+    def fail(error):
+        try:
+            raise ValueError("inner " * 1000)
+        except ValueError as inner:
+            raise error from inner
+
+    reasons = {
+        "ValueError: first": ValueError("first\nValueError: second\n" + "long\n" * 2000),
+        "ExceptionGroup: two (2 sub-exceptions)": ExceptionGroup("two", [ValueError("one"), KeyError("two")]),
+        "KeyError": KeyError(),
+        f"OSError: {'é' * 390}…": OSError("é" * 1000),
+        "TypeError: a b": TypeError("a\0b"),
+    }
+    for reason, error in reasons.items():
+        with pytest.raises(type(error)):
+            zmesh.get(ref := zmesh.remote(fail).remote(error))
+        assert watch.task(ref.task_id())["reason"] == watch.failures()["rows"][0]["reason"] == reason
 
 
 def test_a_task_that_fits_no_host_does_not_just_wait_for_its_turn():
@@ -184,6 +285,10 @@ def test_a_task_that_raises_waits_in_the_debugger_on_request(watch, monkeypatch,
     ref = zmesh.remote(divide).remote(42)
     until(lambda: [session["state"] for session in watch.debuggers()] == ["asks"])
     (session,) = watch.debuggers()
+    (task,), (wait,) = watch.tasks()["rows"], watch.now()["waits"]
+    assert f"is paused in the debugger at {session['where']}" in task["waits_for"]
+    assert [task["waits_for"]] == watch.why(ref.task_id())["why"] == [wait["why"]]
+    assert (wait["task_id"], watch.workers()["rows"][0]["state"]) == (ref.task_id(), "paused")
     watch.debug(session, "p amount * 1000\n")
     until(lambda: "42000" in watch.debug(session)["output"])
     assert "ZeroDivisionError" in watch.debug(session)["output"]

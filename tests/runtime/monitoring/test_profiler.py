@@ -1,5 +1,7 @@
 """Which frames of a thread appear in a profile."""
 
+import asyncio
+import threading
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,3 +25,10 @@ def test_profiled_stack_is_trimmed_to_user_code() -> None:
     busy = thread(*started, ("crunch", "user.py"), ("inner", "user.py"), ("get", ZMESH_FILE), ("wait", ZMESH_FILE))
     assert [line.split("\t")[0] for line in profiler._stack(busy).split("\n")] == ["crunch", "inner", "get"]
     assert profiler._stack(thread(*started, ("wait", ZMESH_FILE))) == "", "an idle worker has no stack"
+
+
+def test_frames_that_only_run_a_thread_or_an_event_loop_are_left_out() -> None:
+    started = ("run", threading.__file__), ("trial", ZMESH_FILE), ("run", asyncio.__file__), ("call", ZMESH_FILE)
+    busy = thread(*started, ("crunch", "user.py"), ("join", threading.__file__))
+    assert [line.split("\t")[0] for line in profiler._stack(busy).split("\n")] == ["crunch", "join"]
+    assert profiler._stack(thread(*started)) == ""

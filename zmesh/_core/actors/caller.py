@@ -116,6 +116,7 @@ class ActorCalls:
         self.outgoing = OutgoingCalls(effects, timers, references)
         # Owned actors by ID, and borrowed actors by `actor_identity`, which stays the same if their ID changes.
         self.known: dict[bytes, Actor] = {}
+        self.on_forgotten: Callable[[Actor], None] = lambda actor: None  # called with dead actors that this client owns
         # Starts looking up a detached actor's current ID; the lookup finishes by calling `relocated` or `give_up`.
         self.relocate: Callable[[Actor], None] | None = None
         # Called when calls have waited for a durable actor for as long as tasks wait for a departed node. If no member
@@ -319,6 +320,8 @@ class ActorCalls:
         del self.known[actor.oid if actor.creation is not None else actor_identity(actor.oid)]
         actor.own = None
         self._leave(actor)
+        if actor.creation is not None:
+            self.on_forgotten(actor)
 
     def _leave(self, actor: Actor) -> None:
         """Clear the actor's current worker, if it has one."""
@@ -601,6 +604,7 @@ class ActorCalls:
                 self._tasks.interrupted(call, error, now, final=True)
         if actor.retiring and self.known.get(actor.oid) is actor:
             del self.known[actor.oid]
+            self.on_forgotten(actor)
         if actor.kept is not None:
             handle, actor.kept = actor.kept, None
             self._references.drop(handle)

@@ -5,6 +5,7 @@ is waiting. Finding that reason may involve other processes, as in `zmesh.explai
 response to a query.
 """
 
+from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import islice
 from typing import Any
@@ -51,6 +52,7 @@ COUNTED_MAX = 10_000
 EXPLAINED_MAX = 8  # the maximum number of task groups whose wait reason is looked up per query
 REASON_TTL_S = 3.0  # how long a task group's wait reason is cached
 REASONS_TIMEOUT_S = 0.6  # a wait reason that takes longer to find is omitted from the reply
+DEAD_ACTORS_MAX = 50  # the number of dead actors that stay listed after their last handle is gone
 LISTED_MAX = 100_000  # the maximum number of pending tasks that are checked against a query's filters
 _STATES_BY_FILTER = {
     "": (WAITING, QUEUED, LEASED),
@@ -97,6 +99,7 @@ class ClientReports:
         self._all_running = running
         # Maps each group of waiting tasks to (time of the lookup, reason for waiting).
         self._cached_reasons: dict[Hashable, tuple[float, Reason]] = {}
+        self._dead_actors: deque[ActorInfo] = deque(maxlen=DEAD_ACTORS_MAX)
 
     def handle_query(self, peer: PeerID, query: Query, now: float) -> None:
         """Reply to a query. The reply may be delayed while the client looks up why its tasks are waiting."""
@@ -145,6 +148,10 @@ class ClientReports:
     def _explain(self, oid: ObjectID, then: Callable[[Reason, float], None], now: float) -> None:
         """Find out why one of this client's objects or actors is not ready. Calls `then` with the reason."""
         _, seq, index = split_object_id(oid)
+        thread_task = self._process.thread_task()
+        if thread_task is not None and thread_task.seq == seq:
+            then(Reason(f"{thread_task.spec.name} runs, for {now - thread_task.started:.0f} s so far"), now)
+            return
         task = next((task for task in self._pending_tasks() if task.seq == seq), None) if not index else None
         if task is None:
             self._parts.reasons.explain_own(oid, then, now)
@@ -193,6 +200,9 @@ class ClientReports:
                 call.spec.name, "RUNNING", 1, "", "", WaitKind.RUNS, call.started, call.victim, call.seq, cpu_s
             )
             waits.setdefault(("running", call.spec.name), _Wait(None, [])).rows.append(row)
+        if (task := self._process.thread_task()) is not None:  # its owner reports each running task as sent, too
+            row = PendingGroup(task.spec.name, "SENT", 1, "", "", WaitKind.RUNS, task.started, self.me, task.seq, 0.0)
+            waits["thread"] = _Wait(None, [row])
         return waits
 
     @staticmethod
@@ -282,7 +292,8 @@ class ClientReports:
         )
 
     def _running(self) -> list[Running]:
-        return [call for call in self._all_running() if OWN not in call.spec.options]
+        calls = [*self._all_running(), self._process.thread_task()]
+        return [call for call in calls if call is not None and OWN not in call.spec.options]
 
     def _running_row(self, call: Running) -> PendingTask:
         """Return a row for an actor call that is running in this process. The caller also reports the call."""
@@ -308,12 +319,14 @@ class ClientReports:
 
     # Actors.
 
+    def keep_dead_actor(self, actor: Actor) -> None:
+        """Keep the row of an actor that this client forgets."""
+        if _is_listed_actor(actor):
+            self._dead_actors.append(self._actor_row(actor))
+
     def _own_actors(self) -> list[Row]:
-        return [
-            self._actor_row(actor)
-            for actor in self._parts.actors.known.values()
-            if actor.creation is not None and OWN not in actor.creation.spec.options
-        ]
+        actors = filter(_is_listed_actor, self._parts.actors.known.values())
+        return [*map(self._actor_row, actors), *self._dead_actors]
 
     @staticmethod
     def _actor_row(actor: Actor) -> ActorInfo:
@@ -330,7 +343,8 @@ class ClientReports:
             state = "ALIVE"
         else:
             state = "RESTARTING" if creation.attempt else "PENDING_CREATION"
-        calls = actor.open - sum(OWN in call.spec.options for call in actor.sent.values())
+        unsent = [call for call in islice(actor.queue, COUNTED_MAX) if call.state == QUEUED]
+        calls = actor.open - sum(OWN in call.spec.options for call in (*actor.sent.values(), *unsent))
         return ActorInfo(
             actor.oid, actor.name, actor.called, actor.namespace, state, actor.peer, creation.attempt, calls, cause
         )
@@ -373,6 +387,10 @@ class ClientReports:
 def _is_listed(task: Task) -> bool:
     """An actor's creation task stays pending for as long as the actor lives, but is listed only until it is created."""
     return OWN not in task.spec.options and not (type(task) is Creation and task.actor.peer)
+
+
+def _is_listed_actor(actor: Actor) -> bool:
+    return actor.creation is not None and OWN not in actor.creation.spec.options
 
 
 def _matches_filters(row: PendingTask, filters: dict[str, Any]) -> bool:

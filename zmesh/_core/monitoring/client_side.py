@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, ClassVar
 
 from zmesh._core.effects import Effect
 from zmesh._core.monitoring.client_parts import ClientParts
-from zmesh._core.monitoring.own_failures import OwnFailures
+from zmesh._core.monitoring.own_failures import STOPS, OwnFailures
 from zmesh._core.monitoring.process_calls import ProcessCalls
-from zmesh._core.records import Handles
+from zmesh._core.records import IS_EXIT, Actor, Handles
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import ERROR
 from zmesh._wire.messages.monitoring import Query
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class ClientMonitoring:
             return ClientReports(self.me, effects, timers, parts, self.process, self._running)
 
         self._create_reports = create_reports
+        parts.actors.on_forgotten = self._actor_forgotten
 
     def set_process_calls(self, process: ProcessCalls) -> None:
         """Set the callbacks for this process's metrics, actor status, debugger sessions and profiles.
@@ -54,8 +56,19 @@ class ClientMonitoring:
 
     def handle_query(self, peer: PeerID, query: Query, now: float) -> None:
         """Reply to a query. The reply may be delayed while the client looks up why its tasks are waiting."""
+        self._get_reports().handle_query(peer, query, now)
+
+    def _actor_forgotten(self, actor: Actor) -> None:
+        """Keep listing a dead actor without handles, unless it has no name and was stopped on purpose."""
+        if actor.failure is not None:
+            status, error = actor.failure
+            is_stopped = status == ERROR and (error[0] in STOPS or error[2].get(IS_EXIT))
+            if actor.called or not is_stopped:
+                self._get_reports().keep_dead_actor(actor)
+
+    def _get_reports(self) -> "ClientReports":
         if self._reports is None:
             self._reports = self._create_reports()
-        self._reports.handle_query(peer, query, now)
+        return self._reports
 
     handles: ClassVar[Handles] = {Query: handle_query}

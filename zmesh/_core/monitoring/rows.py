@@ -73,6 +73,7 @@ def _sum_functions(name: str, rows: list[FunctionStats]) -> FunctionStats:
         total_s=sum(row.total_s for row in rows),
         longest_s=max(row.longest_s for row in rows),
         running=_capped(sum(row.running for row in rows)),
+        untimed=_capped(sum(row.untimed for row in rows)),
     )
 
 
@@ -139,7 +140,7 @@ def _merge_tasks(rows: list[PendingTask], limit: int) -> tuple[list[PendingTask]
 
 
 def _merge_failed_tasks(rows: list[FailedTask], limit: int) -> tuple[list[FailedTask], int]:
-    return _truncate(sorted(rows, key=lambda row: -row.ended_at), limit)
+    return _truncate(sorted(rows, key=lambda row: (not row.error_type, -row.ended_at)), limit)
 
 
 def _merge_runs(rows: list[WorkerRuns], limit: int) -> tuple[list[WorkerRuns], int]:

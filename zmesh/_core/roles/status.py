@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._base.own_work import SERVICE
 from zmesh._core.actors.node_side import NodeActors
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups.node_side import NodeGroups
@@ -37,7 +38,6 @@ from zmesh._core.timers import Timers
 from zmesh._wire.constraints import LABEL, is_constraint
 from zmesh._wire.ids import PEER_ID_BYTES, NodeID, PeerID, is_durable
 from zmesh._wire.messages import COUNT_MAX, UNIT, Shape, StatusReply, StatusRequest
-from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh._wire.messages.nodes import HostAvoided
 from zmesh._wire.messages.pools import HELD_WORK_INTERVAL_S, HeldWork
 from zmesh._wire.messages.waiting import AskBooked, Booked
@@ -318,12 +318,16 @@ class NodeStatus:
                 {"peer": peer.hex(), "kind": client.kind.value, "pid": client.pid}
                 for peer, client in self._clients.local.items()
             ],
-            "workers": [_worker(worker, matchmaking.executes(worker)) for worker in matchmaking.workers.values()],
+            "workers": [
+                _worker(worker, matchmaking.executes(worker), self._host.is_own_work(worker.slot))
+                for worker in matchmaking.workers.values()
+            ],
             "demands": [_demand(demand) for demand in matchmaking.demands.values()],
             "memory_used": round(self._memory_monitor.used, 3),
             "objects": len(self._directory),
             "names": self._actors.names.listed(),
             "detached": self.detached(),
+            "services": self.services(),
             "offline": self._host.offline(),
             "copies": len(self._copies),
             "placement_groups": self._groups.coordinator.describe(),
@@ -331,11 +335,19 @@ class NodeStatus:
         }
 
     def detached(self) -> list[dict[str, Any]]:
-        """Return a row for each detached actor whose name this node registered."""
+        """Return a row for each of the user's detached actors whose name this node registered."""
+        return [actor for actor in self._all_detached() if not actor["class_name"].startswith(SERVICE)]
+
+    def services(self) -> list[str]:
+        """Return what zmesh's own detached actors provide to the user on this node."""
+        names = dict.fromkeys(actor["class_name"] for actor in self._all_detached() if actor["state"] != "dead")
+        return sorted(name.removeprefix(SERVICE) for name in names if name.startswith(SERVICE) and name != SERVICE)
+
+    def _all_detached(self) -> list[dict[str, Any]]:
         actors = []
         for namespace, name, actor, description in self._actors.names.of_actors():
             owner, class_name = actor[:PEER_ID_BYTES], description.partition(b"\0")[0].decode(errors="replace")
-            if self._clients.is_owner(owner) and namespace != SUPERVISORS:
+            if self._clients.is_owner(owner):
                 state, node = self._actors.directory.describe(actor)
                 row = {"name": name, "namespace": namespace, "class_name": class_name, "actor_id": actor.hex()}
                 actors.append(row | {"state": state, "node": node.hex(), "owner": owner.hex()})
@@ -347,9 +359,9 @@ class NodeStatus:
         Durable actors and groups can move to another node, so they are included only if this is the last node
         (`is_last` is true).
         """
-        actors = [actor for actor in self.detached() if not actor["namespace"].startswith(REPLACED)]
-        actors = [actor for actor in actors if is_last or not is_durable(bytes.fromhex(actor["actor_id"]))]
-        return ending(actors, self._groups.coordinator.detached(durable=is_last))
+        actors = [actor for actor in self.detached() if is_last or not is_durable(bytes.fromhex(actor["actor_id"]))]
+        warnings = ending(actors, self._groups.coordinator.detached(durable=is_last))
+        return warnings + [f"{service} will stop on this node" for service in self.services()]
 
     def _report_resource_users(self, peer: PeerID, m: AskBooked, now: float) -> None:
         """Tell a client why its tasks are pending. Report who holds the needed resources, and any other obstacle."""
@@ -371,7 +383,7 @@ class NodeStatus:
         self._effects.append(Send(peer, Booked(m.request, users, why)))
 
 
-def _worker(worker: Worker, executing: bool) -> dict[str, Any]:
+def _worker(worker: Worker, executing: bool, is_own_work: bool) -> dict[str, Any]:
     blocked = worker.allocation is not None and worker.allocation.blocked
     return {
         "peer": worker.peer.hex(),
@@ -380,6 +392,7 @@ def _worker(worker: Worker, executing: bool) -> dict[str, Any]:
         "job": worker.job.hex(),
         "victim": worker.victim.hex(),
         "executing": executing,
+        "internal": is_own_work and worker.state is SERVING,
     }
 
 

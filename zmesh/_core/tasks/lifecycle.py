@@ -18,7 +18,20 @@ from zmesh._core.host_names import WAS_OFFLINE, node_text
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
-from zmesh._core.records import LEASED, QUEUED, RESOLVED, WAITING, Entry, ExitStatus, Inputs, Spec, Task, TaskID
+from zmesh._core.records import (
+    IS_UNLISTED,
+    LEASED,
+    QUEUED,
+    RESOLVED,
+    WAITING,
+    Entry,
+    ExitStatus,
+    Inputs,
+    Spec,
+    Task,
+    TaskID,
+)
+from zmesh._core.tasks.execution import NOT_STARTED
 from zmesh._core.tasks.streams import OwnedStreams, is_abandoned
 from zmesh._core.tasks.unhandled_errors import UnhandledErrors
 from zmesh._core.timers import Timers
@@ -439,10 +452,10 @@ class OwnedTasks:
             host: The name of the worker's host, if it is known.
         """
         if task.cancelled:
-            self._cancelled(task)
+            self.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", {IS_UNLISTED: True}))
         elif reason == KILL_GROUP_REMOVED:
             text = f"{task.spec.name} was stopped because its placement group was removed"
-            self.resolve(task, ERROR, ("TaskPlacementGroupRemovedError", text, {}))
+            self.resolve(task, ERROR, ("TaskPlacementGroupRemovedError", text, {IS_UNLISTED: True}))
         elif not task.changed_input and self._may_retry_death(task, reason):
             self._retry(task, now)
             return
@@ -555,11 +568,16 @@ class OwnedTasks:
         if call.state is LEASED:
             assert call.thief is not None
             self._effects.append(Send(call.thief.peer, Cancel(call.seq, call.attempt, False)))
+        elif call.state is RESOLVED:
+            self.unhandled.mark_retrieved(call)
         else:
-            self.cancel(call, now, force=False, recursive=False)
+            if call.state is QUEUED:
+                self._owner.dequeue_task(call)
+            self.resolve(call, ERROR, NOT_STARTED)
+            self.announce(call, now)
 
     def _cancelled(self, task: Task, *, started: bool = False) -> None:
-        attributes = {"function": task.spec.name} if started else {}
+        attributes = {"function": task.spec.name, IS_UNLISTED: True} if started else {}
         self.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", attributes))
 
     def cancel_children(self, parent: TaskID, now: float) -> None:

@@ -52,10 +52,3 @@ export const clock = (seconds, withSeconds = true) =>
   new Date(1000 * seconds).toLocaleTimeString("en-GB", withSeconds ? {} : { hour: "2-digit", minute: "2-digit" });
 
 export const plural = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
-
-// The traceback line that names the error. Its message may continue below, and chained errors may precede it.
-export const errorLine = (text, errorType) => {
-  const named = new RegExp(`^[ |]*((?:[\\w.]+\\.)?${errorType}(?:: .*)?)$`, "m");
-  const found = text.split(/\n\n(?=Traceback \(|  \+ Exception Group Traceback \()/).reverse().map((part) => part.match(named)).find(Boolean);
-  return (found?.[1] ?? text.split("\n")[0]).slice(0, 400) || errorType;
-};

@@ -22,13 +22,18 @@ export function Stack({ worker }) {
   return html`<button class="small" onClick=${look}>Stack</button>${text && html`<pre>${text}</pre>`}`;
 }
 
+export const Work = ({ worker }) => {
+  if (worker.actor_id) return html`actor <a class="mono" href=${link("actors", { id: worker.actor_id })}>${worker.function}</a>`;
+  return worker.task_id ? html`<a class="mono" href=${link("task", { id: worker.task_id })}>${worker.function}</a>` : html`<span class="soft">idle</span>`;
+};
+
 const Workers = ({ rows, now }) => html`<table class="fold workers">
   <thead><tr><th>Worker</th><th>Running</th><th class="n">Duration</th><th class="n">Private memory</th><th></th></tr></thead>
   <tbody>
     ${rows.map(
       (worker) => html`<tr key=${worker.pid}>
         <td>pid ${worker.pid}</td>
-        <td class="name">${worker.task_id ? html`<a class="mono" href=${link("task", { id: worker.task_id })}>${worker.function}</a>` : html`<span class="soft">idle</span>`}</td>
+        <td class="name"><${Work} worker=${worker} /></td>
         <td class="n">${worker.since_s ? duration(now - worker.since_s) : "–"}</td>
         <td class="n">${size(worker.memory)}</td>
         <td class="n"><${Stack} worker=${worker} /></td>

@@ -6,6 +6,7 @@ import { html, hue, link } from "zmesh/parts";
 
 const AXIS = 22;
 const ENDS = ["", "failed", "was cancelled", "its worker died"];
+const CANCELLED = 2;
 
 const SPAN_S = 30;
 const JITTER_S = 0.05; // between two readings of another host's clock
@@ -54,9 +55,10 @@ function draw(canvas, lanes, chosen) {
       const left = Math.max(0, x(start));
       const right = Math.min(width, x(end ?? lanes.to_s));
       if (right <= 0) continue;
-      pen.fillStyle = outcome ? fail : colours[kind];
-      pen.fillRect(left, y, Math.max(outcome ? 3 : 0.5, right - left - (right - left > 4 ? 1 : 0)), tall - gap);
-      if (outcome && tall >= 10 && right - left > 9) {
+      const hasFailed = outcome && outcome !== CANCELLED;
+      pen.fillStyle = hasFailed ? fail : colours[kind];
+      pen.fillRect(left, y, Math.max(hasFailed ? 3 : 0.5, right - left - (right - left > 4 ? 1 : 0)), tall - gap);
+      if (hasFailed && tall >= 10 && right - left > 9) {
         pen.strokeStyle = sunken; // a cross: colour is not the only sign
         pen.lineWidth = 1.5;
         pen.beginPath();

@@ -2,8 +2,9 @@
 
 import { clockNow, useAnswer } from "zmesh/ask";
 import { count, plural, size } from "zmesh/format";
+import { Work } from "zmesh/hosts";
 import { Failure } from "zmesh/now";
-import { Empty, Head, Notice, Place, html, link } from "zmesh/parts";
+import { Empty, Head, Notice, Place, html } from "zmesh/parts";
 
 const byLine = (rows) => {
   const found = new Map();
@@ -64,7 +65,7 @@ export function Memory() {
               ${workers.map(
                 (worker) => html`<tr key=${worker.node + worker.pid}>
                   <td>${worker.node_name} pid ${worker.pid}</td>
-                  <td class="name">${worker.task_id ? html`<a class="mono" href=${link("task", { id: worker.task_id })}>${worker.function}</a>` : html`<span class="soft">idle</span>`}</td>
+                  <td class="name"><${Work} worker=${worker} /></td>
                   <td class="n">${size(worker.memory)}</td>
                   <td class="wide"><${Share} of=${worker.memory / most} /></td>
                 </tr>`,

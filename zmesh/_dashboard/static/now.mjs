@@ -2,7 +2,7 @@
 
 import { useEffect } from "preact/hooks";
 import { report, useAnswer } from "zmesh/ask";
-import { ago, clock, count, duration, errorLine, large, percent, plural, size } from "zmesh/format";
+import { ago, clock, count, duration, large, percent, plural, size } from "zmesh/format";
 import { Lanes, mergeLanes } from "zmesh/lanes";
 import { Empty, Gaps, Head, Notice, Place, Traceback, giveHues, html, hue, link, reasonOf, useKept } from "zmesh/parts";
 
@@ -75,7 +75,7 @@ function verdict({ spent, tasks, waits, silent }) {
   const waiting = spent.parts.find((part) => part.kind === "waiting");
   if (share("waiting") >= 0.2 && share("waiting") > share("function"))
     return [`Running tasks wait ${percent(share("waiting"))} of the time, without using a CPU.`, `Most of all ${waiting.why.slice(0, 80)}.`];
-  if (share("idle") > 0.5 && !tasks.queued && !silent.length) return "Most cores are idle: nothing is queued.";
+  if (share("idle") > 0.5 && !tasks.queued && !silent.length) return "Tasks leave most cores idle: nothing is queued.";
   if (!first) return "No function has used a CPU in the last minute.";
   const most = `${percent(first.seconds / spent.core_s)} of the time with ${first.name.slice(0, 80)}.`;
   const unused = 1 - share("function");
@@ -153,7 +153,7 @@ export function Failure({ row, now }) {
       <span class="number bad">${large(row.count)}</span>
       <span>
         <span class="name cut">${row.function}</span>
-        <span class="cut">${errorLine(row.error, row.error_type)}</span>
+        <span class="cut">${row.reason}</span>
         <span class="soft cut"><${Place} at=${row.at} /></span>
       </span>
       <span class="soft nowrap">${ago(row.last_s, now)}</span>
@@ -183,8 +183,8 @@ const Functions = ({ now }) => html`<section>
   <${Head} title="Functions">${now.functions.length >= 50 && html`<span>those with unfinished tasks, and those that took the most time</span>`}<//>
   <div class="scroll"><table class="fold">
     <thead><tr>
-      <th>Function</th><th style=${{ width: "30%" }}>Done, running, queued</th>
-      ${["Done", "Queued", "Failed", "Mean", "Longest", "Total", "Left"].map((name) => html`<th class="n">${name}</th>`)}
+      <th>Function</th><th style=${{ width: "18%" }}>Progress</th>
+      ${["Done", "Running", "Queued", "Waiting", "Cancelled", "Failed", "Mean", "Longest", "Total", "Left"].map((name) => html`<th class="n">${name}</th>`)}
     </tr></thead>
     <tbody>
       ${now.functions.map((row) => {
@@ -199,7 +199,7 @@ const Functions = ({ now }) => html`<section>
             ${part(row.running, "running", { background: hue(row.function) })}${part(row.queued + row.waiting, "")}
           </div></td>
           <td class="n" data-name="done">${count(row.done)}</td>
-          <td class="n" data-name="queued">${count(row.queued + row.waiting)}</td>
+          ${["running", "queued", "waiting", "cancelled"].map((key) => html`<td class="n ${row[key] ? "" : "soft gone"}" data-name=${key}>${count(row[key])}</td>`)}
           <td class="n ${bad ? "bad" : "soft gone"}" data-name="failed">${count(bad)}</td>
           <td class="n" data-name="mean">${row.mean_s ? duration(row.mean_s) : "–"}</td>
           <td class="n gone">${row.longest_s ? duration(row.longest_s) : "–"}</td>

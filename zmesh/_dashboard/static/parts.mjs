@@ -50,7 +50,7 @@ export function useKept(key, initial) {
 // The short form of an ID that the commands show and accept.
 export const shortId = (id) => (id.length > 32 ? `${id.slice(16, 22)}-${id.slice(32, 48).replace(/^0+(?=.)/, "")}` : id.slice(16, 22));
 
-const WORDS = { WAITING: "waiting for arguments", PENDING_CREATION: "starting" };
+const WORDS = { WAITING: "waiting for arguments", PENDING_CREATION: "starting", PAUSED: "paused in the debugger" };
 export const State = ({ of }) =>
   html`<span class="state ${of.toLowerCase()}">${WORDS[of] ?? of.toLowerCase()}</span>`;
 

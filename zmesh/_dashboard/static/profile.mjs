@@ -2,7 +2,7 @@
 
 import { useMemo, useState } from "preact/hooks";
 import { ask, useAnswer } from "zmesh/ask";
-import { duration, percent, plural } from "zmesh/format";
+import { duration, percent } from "zmesh/format";
 import { Empty, Head, Notice, html, useKept } from "zmesh/parts";
 
 const ROW = 22;
@@ -41,8 +41,7 @@ export function Profile() {
   const root = useMemo(() => data && tree(data), [data]);
   const [seconds, wait] = useKept("seconds of a profile", 5);
   const [focus, look] = useState(null);
-  const { data: mesh } = useAnswer("hosts", {}, { seconds: 3 });
-  const busy = mesh && mesh.rows.flatMap((host) => host.workers).filter((worker) => worker.task_id).length;
+  useAnswer("hosts", {}, { seconds: 3 }); // keeps the live indicator up to date
   const start = () => {
     set({ busy: true });
     look(null);
@@ -55,7 +54,7 @@ export function Profile() {
     Object.assign(document.createElement("a"), { href: file, download: "zmesh.speedscope.json" }).click();
   };
   return html`<section>
-    <${Head} title="Where the code spends CPU time"><span>${mesh && `${plural(busy, "worker")} ${busy === 1 ? "is" : "are"} busy`}</span><//>
+    <${Head} title="Where the code spends CPU time" />
     <div class="tools">
       <button onClick=${start} disabled=${state.busy}>${state.busy ? `Sampling for ${seconds} s…` : "Sample stacks"}</button>
       <label>for <select value=${seconds} onChange=${(event) => wait(Number(event.target.value))}>${[2, 5, 15].map((one) => html`<option value=${one}>${one} s</option>`)}</select></label>

@@ -1,7 +1,7 @@
 // The task list by state and function, and the details of one task.
 
 import { clockNow, report, useAnswer } from "zmesh/ask";
-import { ago, clock, count, duration, errorLine, plural } from "zmesh/format";
+import { ago, clock, count, duration, plural } from "zmesh/format";
 import { Copy, Empty, Gaps, Head, Notice, Place, State, Traceback, html, link, reasonOf } from "zmesh/parts";
 import { Stack } from "zmesh/hosts";
 import { LogLines } from "zmesh/logs";
@@ -10,6 +10,8 @@ import { FIRST } from "zmesh/now";
 const STATES = ["", "FAILED", "RUNNING", "QUEUED", "WAITING", "FINISHED", "CANCELLED"];
 
 const ROWS_MAX = 2000;
+
+const stateOf = (row) => (row.state === "RUNNING" && row.waits_for ? "PAUSED" : row.state);
 
 const runtime = (row, now) => (row.started_s === null ? "–" : duration((row.ended_s ?? now) - row.started_s));
 
@@ -50,9 +52,9 @@ export function Tasks({ query }) {
         <thead><tr><th>State</th><th>Function</th><th>Details</th><th>Host</th><th class="n">Duration</th><th class="n">Finished</th></tr></thead>
         <tbody>
           ${(state ? data.rows : folded(data.rows)).map((row) => {
-            const says = row.error ? errorLine(row.error, row.error_type) : reasonOf(row.function, row.waits_for);
+            const says = row.reason || reasonOf(row.function, row.waits_for);
             return html`<tr key=${row.task_id + row.attempt + row.started_s}>
-              <td><${State} of=${row.state} /></td>
+              <td><${State} of=${stateOf(row)} /></td>
               <td class="name"><a class="mono" href=${link("task", { id: row.task_id })}>${row.name || row.function}</a>${row.count > 1 && html` <span class="soft">× ${count(row.count)}</span>`}</td>
               <td class="text ${row.error ? "wide" : says ? "soft" : "gone"}" title=${says}>${says}</td>
               <td class="nowrap">${row.node_name}${row.pid ? html` <span class="soft">${row.pid}</span>` : ""}</td>
@@ -107,7 +109,7 @@ export function Task({ query }) {
     <section>
       <div class="head">
         <h1 class="mono">${(task.name || task.function).slice(0, 300)}</h1>
-        <${State} of=${task.state} />
+        <${State} of=${stateOf(task)} />
       </div>
       <${Notice} text=${error} />
       ${task.why?.length > 0 &&
@@ -130,7 +132,7 @@ export function Task({ query }) {
       <div class="scroll"><table class="fold">
         <thead><tr><th>State</th><th>Host</th><th class="n">Duration</th><th>Details</th></tr></thead>
         <tbody>
-          ${task.attempts.map((row) => html`<tr><td><${State} of=${row.state} /></td><td>${row.pid ? `${row.node_name} pid ${row.pid}` : "–"}</td><td class="n">${runtime(row, now)}</td><td class="text">${row.error && errorLine(row.error, row.error_type)}</td></tr>`)}
+          ${task.attempts.map((row) => html`<tr><td><${State} of=${row.state} /></td><td>${row.pid ? `${row.node_name} pid ${row.pid}` : "–"}</td><td class="n">${runtime(row, now)}</td><td class="text">${row.reason}</td></tr>`)}
         </tbody>
       </table></div>
     </section>`}

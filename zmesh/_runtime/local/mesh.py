@@ -166,6 +166,7 @@ class LocalMesh:
                 pid=os.getpid(),
                 black_box=self._black_box,
                 label=lambda slot: self._boxes.label(slot).function,
+                is_own_work=lambda slot: self._boxes.label(slot).is_own_work,
                 clock=WallClock(),
                 recorded=lambda *query: recordings.query(*query),
                 keep=lambda rows, now: recordings.keep(rows, now),

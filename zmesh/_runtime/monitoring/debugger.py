@@ -18,7 +18,7 @@ from zmesh._base.user_modules import is_zmesh_module
 from zmesh._core.tasks.execution import Running
 from zmesh._options.variables import POST_MORTEM
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
-from zmesh._wire.rows import DebugSession, DebugState, ProcessIdentity, Row
+from zmesh._wire.rows import DebugSession, DebugState, ProcessIdentity, Row, TaskKey
 
 OUTPUT_MAX = 256 * 1024  # characters of pdb output kept per debugging session
 SESSIONS_MAX = 64
@@ -27,8 +27,9 @@ SESSIONS_MAX = 64
 class _Session:
     """The debugging session of one task. It serves as pdb's stdin and stdout."""
 
-    def __init__(self, function: str, location: str) -> None:
-        self.function = function
+    def __init__(self, running: Running | None, location: str) -> None:
+        self.function = "a thread" if running is None else running.spec.name
+        self.task: TaskKey | tuple[()] = () if running is None else (running.victim, running.seq)
         self.location = location
         self.since = monotonic()
         self.awaits_input = False
@@ -147,8 +148,7 @@ class Debugger:
         """Announce a new session, and return it with its pdb."""
         import pdb
 
-        running = self._running()
-        session = _Session("a thread" if running is None else running.spec.name, location)
+        session = _Session(self._running(), location)
         self._last_number += 1
         self._sessions[self._last_number] = session
         ended = [number for number, other in self._sessions.items() if other.has_ended]
@@ -192,6 +192,8 @@ class Debugger:
             text, end = session.output[start:], session.dropped + len(session.output)
             state: DebugState = "over" if session.has_ended else "asks" if session.awaits_input else "runs"
             rows.append(
-                DebugSession(identity, number, session.function, session.location, session.since, state, text, end)
+                DebugSession(
+                    identity, number, session.function, session.location, session.since, state, text, end, session.task
+                )
             )
         return rows

@@ -20,6 +20,10 @@ SECONDS_MAX = 60.0
 STACKS_MAX = 2000  # the maximum number of distinct stacks per profile; further stacks are dropped
 DEPTH_MAX = 100
 _PACKAGE_DIR = os.path.dirname(os.path.abspath(exceptions.__file__)) + os.sep
+_RUNNERS = tuple(
+    os.path.join(os.path.dirname(threading.__file__), name)
+    for name in ("threading.py", "selectors.py", "asyncio/", "concurrent/")
+)
 
 
 class Profiler:
@@ -90,10 +94,11 @@ class _Clocks:
 def _stack(frame: FrameType | None) -> str:
     """Format a stack for a profile, or return "" if it has no user code.
 
-    zmesh's own frames are omitted, except for those that user code called directly.
+    zmesh's own frames are omitted, except for those that user code called directly. So are the outermost frames that
+    only run a thread or an event loop.
     """
     lines: list[str] = []
-    zmesh_entry, has_user_code = "", False
+    zmesh_entry, user_depth = "", 0  # `user_depth` counts the lines up to the outermost one of user code
     while frame is not None and len(lines) < DEPTH_MAX:
         code: Any = frame.f_code
         line = f"{code.co_qualname}\t{code.co_filename}\t{code.co_firstlineno}"
@@ -104,8 +109,9 @@ def _stack(frame: FrameType | None) -> str:
                 lines.append(zmesh_entry)
                 zmesh_entry = ""
             lines.append(line)
-            has_user_code = has_user_code or code.co_filename != threading.__file__
+            if not code.co_filename.startswith(_RUNNERS):
+                user_depth = len(lines)
         else:
             zmesh_entry = line  # a zmesh frame is kept only if user code called it
         frame = frame.f_back
-    return "\n".join(reversed(lines)) if has_user_code else ""
+    return "\n".join(reversed(lines[:user_depth]))

@@ -43,13 +43,13 @@ from zmesh._base.own_work import OWN
 from zmesh._core.records import IS_EXIT
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.monitoring.cpu_times import cpu_s_of, own_cpu_s
-from zmesh._runtime.values.task_errors import describe_error
+from zmesh._runtime.values.task_errors import ZMESH_DIRECTORY, describe_error, error_message
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, LOST, RETRYABLE
 from zmesh._wire.messages import FAILED as RAISED
 from zmesh._wire.rows import FunctionStats, MetricSample, run_at
 from zmesh._wire.runs import CANCELLED as CANCELLED_RUN
-from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES, cpu_permille
+from zmesh._wire.runs import ENDED_AT, ENDED_OFFSET, FAILED, FINISHED, RUN, RUN_BYTES, cpu_permille, reason_of
 from zmesh._wire.series import SERIES_BYTES, TABLE_BYTES, read_series
 
 SHORT_S = 0.001  # consecutive runs of one function are recorded as one entry if each is shorter than this
@@ -64,6 +64,7 @@ NAMES_MAX, NAME_BYTES = 512, 128
 COUNTED = 127  # the number of functions that are counted separately; the rest share one set of counters
 FAILURES_MAX, FAILURE_BYTES = 16, 4096
 TEXTS_BYTES, TEXT_BYTES_MAX = 64 * 1024, 4000
+_PART_BYTES_MAX = (250, 500, 800, 800)  # of the first four `error_parts`; the traceback gets the rest
 
 _HEAD_BYTES = 256
 # The indexes of the header's 8-byte cells. They count the run entries written, the entries already added to the
@@ -214,6 +215,9 @@ class Recorder:
                 outcome = FINISHED
             function = functions.get(spec.name, -1)
             if "actor" in spec.options:  # the run of an actor's constructor
+                if outcome == FINISHED and OWN in spec.options["actor"]:
+                    merging = None
+                    return
                 function = self._new_function(f"{spec.name}.__init__")
             elif function < 0:
                 function = self._new_function(spec.name)
@@ -278,7 +282,9 @@ class Recorder:
         """
         error_type, traceback, arguments = (value[0], value[1], "") if status == ERROR else describe_error(value)
         location = last_line(traceback)
-        text = _clip(f"{error_type}\0{location}\0{arguments}\0", TEXT_BYTES_MAX // 2)
+        reason = reason_of(traceback if status == ERROR else error_message(value))
+        parts = zip((error_type, location, reason, arguments), _PART_BYTES_MAX, strict=True)
+        text = b"".join(_clip(part, size) + b"\0" for part, size in parts)
         text += _elide_middle(traceback, TEXT_BYTES_MAX - len(text))
         self._count_failure(running, (function, error_type, location), text, now)
         written = self._numbers[_TEXTS]
@@ -485,16 +491,16 @@ class Recording:
 
 
 def last_line(traceback: str) -> str:
-    """Return the "file:line" of a traceback's last frame, or "" if the traceback has no frames.
+    """Return the "file:line" of a traceback's last frame, or "" if the traceback has no frames of the user.
 
-    zmesh's own frames have already been removed from the traceback.
+    zmesh's own frames have already been removed from the traceback, unless it has no others.
     """
     at = traceback.rfind('File "')
     if at < 0:
         return ""
     file, _, rest = traceback[at + 6 :].partition('", line ')
     line = rest[:10].partition(",")[0].partition("\n")[0]
-    return f"{file}:{line}" if line.isdecimal() else ""
+    return f"{file}:{line}" if line.isdecimal() and not file.startswith(ZMESH_DIRECTORY) else ""
 
 
 def _clip(text: str, max_bytes: int) -> bytes:

@@ -1,4 +1,4 @@
-"""The failed tasks and final reports that programs have left with a node; see the message Keep."""
+"""The failed and cancelled tasks and final reports that programs have left with a node; see the message Keep."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -17,6 +17,7 @@ class KeptRows:
 
     def __init__(self) -> None:
         self._failed: deque[FailedTask] = deque(maxlen=FAILED_MAX)
+        self._cancelled: deque[FailedTask] = deque(maxlen=FAILED_MAX)  # apart, so that they displace no failure
         self._reports: deque[ActorReport] = deque(maxlen=REPORTS_MAX)
 
     def add(self, rows: Sequence[Row], node: NodeID, now: float) -> list[Row]:
@@ -26,10 +27,14 @@ class KeptRows:
         for row in of_type(FailedTask, rows):
             # The sender may have another clock.
             row.submitted_at, row.ended_at = max(0.0, now - (row.ended_at - row.submitted_at)), now
+            if not row.error_type:
+                self._cancelled.append(row)
+                totals.append(FunctionStats(row.function, runs=row.count, cancelled=row.count, untimed=row.count))
+                continue
             self._failed.append(row)
-            totals.append(FunctionStats(row.function, runs=row.count, failed=row.count))
+            totals.append(FunctionStats(row.function, runs=row.count, failed=row.count, untimed=row.count))
             cause = row.function, row.error_type, row.call_site
-            totals.append(FailureGroup(*cause, row.count, now, now, [node], row.error, *row.task))
+            totals.append(FailureGroup(*cause, row.count, now, now, [node], row.error, *row.task, row.reason))
         return totals
 
     def query(self, query: Query, clock: float) -> tuple[list[Row], int]:
@@ -37,12 +42,10 @@ class KeptRows:
         rows: list[Row] = []
         if ActorReport.KIND in query.what:
             rows += self._reports
-        if FailedTask.KIND in query.what and query.filters.get("state", "") in ("", "FAILED"):
-            rows += [
-                row.shifted(clock)
-                for row in self._failed
-                if row.ended_at + clock > query.since and _matches(row, query)
-            ]
+        for state, kept in (("FAILED", self._failed), ("CANCELLED", self._cancelled)):
+            if FailedTask.KIND in query.what and query.filters.get("state", "") in ("", state):
+                recent = [row for row in kept if row.ended_at + clock > query.since]
+                rows += [row.shifted(clock) for row in recent if _matches(row, query)]
         return merge(rows, query.limit)
 
 

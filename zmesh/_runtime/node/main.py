@@ -166,6 +166,7 @@ class Node:
             python=self._python,
             black_box=self._black_box,
             label=lambda slot: self._boxes.label(slot).function,
+            is_own_work=lambda slot: self._boxes.label(slot).is_own_work,
             reserve=self._segments.reserve,
             release=self._segments.release,
             segment_state=self._segments.accounting.state,

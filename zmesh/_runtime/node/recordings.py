@@ -55,6 +55,7 @@ from zmesh._wire.runs import (
     cpu_permille,
     error_parts,
     matches_function,
+    reason_of,
 )
 from zmesh._wire.series import NODE_SERIES_MAX
 
@@ -135,13 +136,14 @@ class Recordings:
 
     # Inputs.
 
-    def ended(self, worker: Worker, reason: str, how: str, tail: str, now: float) -> None:
+    def ended(self, worker: Worker, reason: str, how: str, tail: str, now: float, cpu_s: float | None = None) -> None:
         """Save an exited worker's task history, and record the task that it did not finish.
 
         Args:
             reason: "oom", "timeout", "signal", "exit", or one of _INTENDED_KILLS.
             how: A description of the exit, which completes the sentence "worker PID ...".
             tail: The end of the worker's stderr.
+            cpu_s: The worker's CPU time. If it is unknown, the unfinished task counts as busy.
         """
         record = self._record_of(worker)
         box = self._boxes.read(worker.slot)
@@ -150,15 +152,17 @@ class Recordings:
             # Do not count an actor's lifetime as run time, because its method calls are timed separately.
             since = now if record.recording.actor else box.start_s
             outcome = CANCELLED if reason in _INTENDED_KILLS else DIED
-            record.interrupted = self._run(
-                Executing(box.owner, box.seq, box.attempt, box.job, start_s=since), now, outcome
-            )
+            run = self._run(Executing(box.owner, box.seq, box.attempt, box.job, start_s=since), now, outcome)
+            if cpu_s is not None:
+                run = run._replace(cpu_permille=cpu_permille(cpu_s - record.recording.cpu_s, run.busy_s))
+            record.interrupted = run
             record.interrupted_function = self._function_of(worker)
             if outcome == DIED:
                 self.deaths[reason] = self.deaths.get(reason, 0) + 1
                 error = _ERRORS.get(reason, "WorkerDiedError")
                 how = "ran longer than the timeout= of its task" if reason == "timeout" else how
-                record.death_error = f"{error}\0\0\0worker {worker.pid} {how}\n{tail}"[:TEXT_BYTES_MAX]
+                message = f"worker {worker.pid} {how}\n{tail}"
+                record.death_error = f"{error}\0\0{reason_of(message)}\0\0{message}"[:TEXT_BYTES_MAX]
         if not (record.interrupted or record.recording.names() or record.recording.series(0.0)):
             return
         record.recording = record.recording.snapshot()
@@ -299,7 +303,7 @@ class Recordings:
             failures.append(Failure(1, run.ended_at, run.ended_at, run.seq, run.owner, function, record.death_error))
         rows: list[Row] = []
         for failure in failures:
-            error_type, location, _, traceback = error_parts(failure.text)
+            error_type, location, reason, _, traceback = error_parts(failure.text)
             rows.append(
                 FailureGroup(
                     failure.function,
@@ -312,6 +316,7 @@ class Recordings:
                     traceback=traceback,
                     owner=failure.owner,
                     seq=failure.seq,
+                    reason=reason,
                 )
             )
         return rows
@@ -387,7 +392,10 @@ class Recordings:
         state = worker.state if worker.allocation is None or not worker.allocation.blocked else "blocked"
         private_bytes = _system.anonymous_bytes(worker.pid)
         function = "" if self._is_own_work(worker) else self._function_of(worker)
-        return WorkerInfo(self._identity(worker), state, function, task, max(0.0, since), private_bytes)
+        actor = _actor(self._boxes.recorders.reader(worker.slot))
+        is_internal = bool(actor) and self._is_own_work(worker)
+        identity = self._identity(worker)
+        return WorkerInfo(identity, state, function, task, max(0.0, since), private_bytes, actor, is_internal)
 
 
 def _actor(recording: Recording) -> bytes:

@@ -207,7 +207,7 @@ class WorkerProcesses:
             worker.pid = report.pid
             code, _, description = describe_status(report.status)
             cause = worker.reason or reason or ("signal" if code is None else "exit")
-            self.recordings.ended(worker, cause, worker.detail or description, tail, monotonic())
+            self.recordings.ended(worker, cause, worker.detail or description, tail, monotonic(), report.cpu_s)
 
     # Memory and file descriptor checks. They repeat while the node has workers or is short of either resource.
 

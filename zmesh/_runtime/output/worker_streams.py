@@ -144,12 +144,21 @@ class WorkerOutput:
         if self.current_call is None or os.getpid() != self._pid:  # a forked child may have inherited the lock
             _write_all(fd, text)
             return
-        call = self.current_call()
         with self._marking:
-            if self._marked_calls.get(fd) != (task := task_id(call.victim, call.seq)):
-                self._marked_calls[fd] = task
-                os.write(self._pipes[fd - 1], task_mark(self._function, after=task))
+            self._mark_call(fd, self.current_call())
             _write_all(fd, text)
+
+    def mark_current_call(self) -> None:
+        """Attribute further output to `current_call`, including that of C libraries and subprocesses."""
+        assert self.current_call is not None
+        with self._marking, contextlib.suppress(OSError):  # user code has closed the descriptor
+            for fd in (1, 2):
+                self._mark_call(fd, self.current_call())
+
+    def _mark_call(self, fd: int, call: Running) -> None:
+        if self._marked_calls.get(fd) != (task := task_id(call.victim, call.seq)):
+            self._marked_calls[fd] = task
+            os.write(self._pipes[fd - 1], task_mark(self._function, after=task))
 
     def finish_lines(self, thread: int | None = None) -> None:
         """Write a thread's unfinished lines after its task or call has ended. The default is the calling thread."""

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from zmesh._base.own_work import OWN, SERVICE
 from zmesh._core.actors.outgoing import SENT_MAX
 from zmesh._core.records import Entry, Handle, Inputs, MethodCall, Spec
 from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
@@ -119,7 +120,8 @@ class Actors:
             MeshError: the node was lost.
         """
         spec = self._session.tasks.with_current_code(spec)
-        packed_description = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
+        shown_name = SERVICE + description.service if OWN in spec.options else name
+        packed_description = f"{shown_name}\0".encode() + serialization.to_inline(serialization.pack(description))
         if detached:
             entry, packed_description, created = self.detached.create(
                 spec, args, kwargs, called, packed_description, ordered=ordered, here=here

@@ -27,7 +27,7 @@ ERROR_CLASSES_MAX = 1024
 # Matches a traceback frame that lacks its source line. In an ExceptionGroup's traceback, frames start with "|".
 _FRAME = r'(?m)^([ |]*)File "(.+)", line (\d+), in .*\n(?!\1  )'
 
-_ZMESH_DIRECTORY = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) + os.sep
+ZMESH_DIRECTORY = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) + os.sep
 
 
 def pack_error(error: BaseException, function: str, pid: int) -> bytes:
@@ -78,6 +78,12 @@ def describe_error(blob: bytes) -> tuple[str, str, str]:
     """Return (class name, traceback, argument types) of a packed error, as strings. Runs no user code."""
     name, _, _, _, traceback_text, argument_types, _ = msgpack.unpackb(blob)
     return name, re.sub(_FRAME, _with_source, traceback_text), argument_types
+
+
+def error_message(blob: bytes) -> str:
+    """Return the class name and the message of a packed error, as the end of its traceback has them."""
+    name, message, *_ = msgpack.unpackb(blob)
+    return f"{name}: {message.lstrip()}" if message else str(name)
 
 
 def _with_source(frame: re.Match[str]) -> str:
@@ -201,7 +207,7 @@ def _traceback_of(error: BaseException) -> str:
         todo = [summary]
         while todo:
             part = todo.pop()
-            frames = [frame for frame in part.stack if not frame.filename.startswith(_ZMESH_DIRECTORY)]
+            frames = [frame for frame in part.stack if not frame.filename.startswith(ZMESH_DIRECTORY)]
             if frames:
                 part.stack = traceback.StackSummary.from_list(frames)
             todo += [other for other in (part.__cause__, part.__context__, *(part.exceptions or ())) if other]
@@ -213,7 +219,7 @@ def _traceback_of(error: BaseException) -> str:
 def _first_user_frame(error: BaseException) -> types.TracebackType | None:
     """Return the outermost traceback entry that is not in zmesh, if there is one."""
     trace = error.__traceback__
-    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_ZMESH_DIRECTORY):
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(ZMESH_DIRECTORY):
         trace = trace.tb_next
     return trace
 

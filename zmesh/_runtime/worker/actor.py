@@ -20,7 +20,7 @@ from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from zmesh._base.dataclass import dataclass
-from zmesh._core.records import IS_EXIT, Entry
+from zmesh._core.records import IS_EXIT, IS_UNLISTED, Entry
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.files import missing
 from zmesh._runtime.reactor.waiter import Waiter
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
             # What happens to the actor when its host leaves the mesh: whether it moves to another host or runs until it
             # finishes.
             "drain": NotRequired[str],
+            "own": NotRequired[bool],  # whether `__init__` is zmesh's own work
             # How often a detached actor had been restarted before its current owner submitted this creation task.
             "earlier_attempts": NotRequired[int],
         },
@@ -375,7 +376,7 @@ class ActorProcess:
         attributes[IS_EXIT] = True
         self.failure = status, (name, text, attributes)
         # Unlike the calls that are still queued, this call has started, so set `may_have_run` on its error.
-        return status, (name, text, attributes | {"may_have_run": True}), [], 0
+        return status, (name, text, attributes | {"may_have_run": True, IS_UNLISTED: True}), [], 0
 
     def crash(self, code: Any) -> None:
         """Exit the process as `sys.exit(code)` would. May be called from any thread.

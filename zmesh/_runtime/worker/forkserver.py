@@ -73,6 +73,7 @@ class Ended:
     peer: PeerID
     pid: int
     status: int
+    cpu_s: float | None = None  # its CPU time, including that of the children that it has waited for, if known
 
 
 def may_preload() -> bool:
@@ -462,10 +463,12 @@ class _Server:
                 self._exited[pid] = None
                 if len(self._exited) > _EXITED_MAX:
                     del self._exited[next(iter(self._exited))]
+            cpu_s = None
             if status is None:
-                _, status = os.waitpid(pid, 0)
+                _, status, usage = os.wait4(pid, 0)
+                cpu_s = usage.ru_utime + usage.ru_stime
             if peer is not None:
-                self._report(("ended", peer, pid, status))
+                self._report(("ended", peer, pid, status, cpu_s))
 
     def _kill_leftovers(self) -> bool:
         """Kill the processes that exited workers have orphaned, and return whether there were any.

@@ -79,6 +79,7 @@ from zmesh._runtime.worker.interface import Outcome, stream_ended
 from zmesh._runtime.worker.loaded_functions import Loaded, LoadedFunctions
 from zmesh._runtime.worker.package_fetch import fetch_in_child
 from zmesh._runtime.worker.task_arguments import ArgumentLost, TaskArguments
+from zmesh._runtime.worker.thread_tasks import ThreadTasks
 from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import (
@@ -138,6 +139,7 @@ class Worker:
         self._gpu_indexes: list[int] | None = None  # as in the last Attach message
         self.running: Running | None = None
         self.actor: ActorProcess | None = None
+        self._thread_tasks: ThreadTasks | None = None
         self._labelled_spec: WorkSpec | None = None  # the function whose name is in this worker's status record
         self._entered_spec: WorkSpec | None = None  # the function whose runtime environment is currently set up
         self._changes = change_detection.changes()  # detects when user code changes the directory or import path
@@ -192,16 +194,15 @@ class Worker:
         # these process-wide hooks.
         if not self.has_terminal:
             series.use(self.recorder.series)
-            self.debugger.install(start.peer, self.current)
-            profiler = Profiler(
-                start.peer, self.reactor, lambda: self.running if self.actor is None else self.actor.in_main_thread
-            )
+            self.debugger.install(start.peer, lambda: self._thread_task() or self.current())
+            profiler = Profiler(start.peer, self.reactor, self._profiled)
             self.core.monitoring.set_process_calls(
                 ProcessCalls(
                     actor_reports=actor_reports.rows,
                     debug=self.debugger.handle_query,
                     profile=profiler.start,
                     unrecorded_cpu_s=self.recorder.unrecorded_cpu_s,
+                    thread_task=self._thread_task,
                 )
             )
         self.core.rename(start.peer)
@@ -244,6 +245,21 @@ class Worker:
     def current(self) -> Running | None:
         """Return the task or actor call that the current thread is running."""
         return self.running if self.actor is None else self.actor.current()
+
+    def shown_as_task(self, is_success: Callable[[BaseException], bool]) -> ThreadTasks:
+        """See `internal.shown_as_task`."""
+        assert self.actor is not None
+        if self._thread_tasks is None:
+            self._thread_tasks = ThreadTasks(self, self.actor.creation)
+        self._thread_tasks.is_success = is_success
+        return self._thread_tasks
+
+    def _thread_task(self) -> Running | None:
+        return None if self._thread_tasks is None else self._thread_tasks.running
+
+    def _profiled(self) -> Running | None:
+        """Return the task or call to which the profiler attributes this process's samples."""
+        return self.running if self.actor is None else self._thread_task() or self.actor.in_main_thread
 
     def ignore_interrupts(self) -> None:
         """Ignore interrupts of the creation task from now on, because the actor's `__init__` has returned."""

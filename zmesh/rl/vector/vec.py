@@ -17,6 +17,7 @@ from gymnasium.vector.utils import batch_space
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.own_work import own_work
 from zmesh._base.validation import check_integer
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 class EnvShard:
     """An actor that holds some of the environments. The first call creates them, so that it raises their errors."""
 
+    @own_work
     def __init__(self, factories: list[EnvFactory], mode: str, render_mode: str | None) -> None:
         self._arguments = factories, mode, render_mode
         self._envs: Any = None
@@ -53,6 +55,7 @@ class EnvShard:
         """Step each environment."""
         return tuple(self._vector_env().step(actions))
 
+    @own_work
     def set_mode(self, mode: str) -> None:
         """Set the autoreset mode."""
         self._vector_env().autoreset_mode = AutoresetMode(mode)
@@ -70,6 +73,7 @@ class EnvShard:
         """Set an attribute of each environment."""
         self._vector_env().set_attr(name, values)
 
+    @own_work
     def close(self) -> None:
         """Close the environments."""
         if self._envs is not None:

@@ -366,7 +366,8 @@ class ReplicaSet:
             try:
                 await self._wait_for_process(replica, outgoing)
                 config = self.options.user_config
-                await actor.start.remote(context.listener, context.controller, config, path)
+                start = actor.start.options(name=f"{self._class.__name__}.__init__")  # it runs the user's constructor
+                await start.remote(context.listener, context.controller, config, path)
                 while (latest := self.options.user_config) is not config and not _removes_setting(config, latest):
                     config = latest  # user_config changed while the replica was starting
                     await actor.reconfigure.remote(config)

@@ -1,7 +1,6 @@
 """Load balancing over the replicas of one deployment, with queueing, retries and hedging."""
 
 import asyncio
-import functools
 import os
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable
@@ -37,11 +36,18 @@ class RunningReplica:
         self.is_remote = host != this_host()
         self.actor = actor
         self.ongoing = 0  # requests from this process
+        self._methods: dict[str, Any] = {}  # repeated calls through one object are faster
 
-    @functools.cached_property
-    def call(self) -> Any:
-        """The actor's `call` method, cached because repeated calls through one object are faster."""
-        return self.actor.call
+    def method(self, name: str) -> Any:
+        """Return the actor's `call` method, under the name of the user's method that it will call."""
+        method = self._methods.get(name)
+        if method is None:
+            method = self._methods[name] = self.actor.call.options(name=self.task_name(name))
+        return method
+
+    def task_name(self, method: str) -> str:
+        """Return the name under which monitoring shows the calls of one of the user's methods."""
+        return f"{self.actor._description.name}.{method}"
 
 
 SendRequest = Callable[[RunningReplica], Any]

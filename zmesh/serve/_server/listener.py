@@ -57,6 +57,8 @@ class Listener:
         http: The HTTP options.
     """
 
+    __zmesh_service__ = "Serve"
+
     __preload__ = PRELOAD_MODULES
 
     def __init__(self, http: HTTPOptions) -> None:

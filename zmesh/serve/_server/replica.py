@@ -53,6 +53,7 @@ class Replica:
 
     __preload__: tuple[str, ...] = PRELOAD_MODULES
 
+    @own_work
     def __init__(self, app: str, tag: str, blob: bytes, settings: DeploymentSettings, refs: list[Any]) -> None:
         self._blob = blob
         self._settings = settings
@@ -200,6 +201,7 @@ class Replica:
         finally:
             self._metrics.record("CALL", method, status, time.perf_counter() - started_at)
 
+    @own_work
     async def handle_forwarded(self, scope: Any, first: Any, forward_id: int) -> tuple[list[Any], bool]:
         """Handle a forwarded HTTP request; see forwarding.py.
 
@@ -222,6 +224,7 @@ class Replica:
             self._unfinished[forward_id] = forwarded, timer
         return messages, forwarded.is_complete
 
+    @own_work
     async def stream_forwarded(self, forward_id: int) -> AsyncIterator[list[Any]]:
         """Yield the remaining response messages of a forwarded request."""
         forwarded, timer = self._unfinished[forward_id]

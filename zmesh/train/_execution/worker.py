@@ -12,9 +12,9 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from zmesh import _system
-from zmesh._api import cluster
+from zmesh._api import cluster, internal
 from zmesh._api import functions as api
-from zmesh._base.own_work import own_work
+from zmesh._base.own_work import is_own_work, own_work
 from zmesh._base.stamps import Stamp
 from zmesh._base.user_modules import is_user_file
 from zmesh._runs import network
@@ -97,6 +97,7 @@ class RankWorker:
     connects_ranks = False
     listens_everywhere = False
 
+    @own_work
     def __init__(self, arguments: tuple[Any, ...]) -> None:
         self._arguments = arguments
         self._error: BaseException | None = None
@@ -149,10 +150,12 @@ class RankWorker:
         os.chdir(self._trial_directory)
         return socket.gethostname(), "" if is_shared else self._trial_directory
 
+    @own_work
     def receive_files(self, files: host_folder.Changes) -> None:
         """Fill the private directory of `enter_trial`."""
         host_folder.receive(files, self._trial_directory)
 
+    @own_work
     def changed_files(self, returned: host_folder.Versions) -> host_folder.Changes | None:
         """See `host_folder.unreturned`."""
         return host_folder.unreturned(self._trial_directory, returned)
@@ -192,9 +195,10 @@ class RankWorker:
         enter_session(session)
         reporting.thread.is_rank = True
         try:
-            if self.prepare is not None:
-                self.prepare()
-            value = self.function(*self._arguments)
+            with contextlib.nullcontext() if is_own_work(self.function) else internal.shown_as_task(is_clean_exit):
+                if self.prepare is not None:
+                    self.prepare()
+                value = self.function(*self._arguments)
             event = EventKind.RETURNED, value if session.rank_info.rank == 0 else None
         except BaseException as error:  # raised again by the method `error`
             self._error = error
@@ -204,6 +208,7 @@ class RankWorker:
         leave_session(session)
         session.events.put(event)
 
+    @own_work
     def advance(self, reply: tuple[Any] | None = None) -> Event:
         """Deliver the reply to a pending collective call, if any, and return the rank's next event."""
         if reply is not None:
@@ -213,6 +218,7 @@ class RankWorker:
         except Empty:
             return EventKind.BUSY, self._current_line()
 
+    @own_work
     def stop(self) -> None:
         """Raise KeyboardInterrupt in the training function, and return once its `finally` blocks have run."""
         if not self._has_started:
@@ -243,6 +249,7 @@ class RankWorker:
             else "a library"
         )
 
+    @own_work
     def error(self) -> None:
         """Raise the function's exception so that the controller receives it with its traceback."""
         assert self._error is not None

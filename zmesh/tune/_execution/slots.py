@@ -14,6 +14,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh._base.own_work import own_work
 from zmesh._base.stamps import Stamp
 from zmesh._runs.checkpoints import LENT_DIR
@@ -72,6 +73,7 @@ class Slot:
     function: Callable[..., Any]
     sends_files = True
 
+    @own_work
     def __init__(
         self,
         parameters: dict[str, ObjectRef[Any]],
@@ -119,10 +121,12 @@ class Slot:
         process = {"pid": os.getpid(), "hostname": self._host}
         return get_runtime_context().get_node_id(), process, self._folder, self._is_shared
 
+    @own_work
     def discard(self, directories: list[str]) -> None:
         """See `host_folder.discard`."""
         host_folder.discard(directories)
 
+    @own_work
     def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> Reply:
         """Start running trials in sequence, and return as `advance` does. The slot must be idle.
 
@@ -138,6 +142,7 @@ class Slot:
         self._thread.start()
         return self.advance()
 
+    @own_work
     def advance(self, decided: str = "", until: float | None = None) -> Reply:
         """Wait until a trial needs a decision, all trials have finished, or there are reports to deliver.
 
@@ -220,6 +225,7 @@ class Slot:
             if self._has_own_process:  # otherwise, returning would let the driver and the trial run concurrently
                 deliver_at = min(deliver_at, time.monotonic() + DELIVER_S)
 
+    @own_work
     def stop(self) -> None:
         """Interrupt the trials, and return once their `finally` blocks have run."""
         trial, self._deadline = self._trial, 0.0
@@ -259,12 +265,13 @@ class Slot:
                 set_session(trial)
                 outcome = ENDED
                 try:
-                    trial.sent_files = host_folder.receive(request.files, request.directory)
-                    if self._changes_directory:
-                        trial.enter_directory(self._scratch)
-                    with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
-                        self._call_function(trial)
-                    trial.check_stop_metrics()
+                    with internal.shown_as_task(_ends_normally):
+                        trial.sent_files = host_folder.receive(request.files, request.directory)
+                        if self._changes_directory:
+                            trial.enter_directory(self._scratch)
+                        with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
+                            self._call_function(trial)
+                        trial.check_stop_metrics()
                 except BaseException as error:  # raised by user code; the controller fetches it with `Slot.error`
                     if _is_stop(error):
                         outcome = ENDED if trial.is_done else STOPPED
@@ -300,12 +307,17 @@ class Slot:
             return  # the checkpoint is already at the iteration limit, as when PBT has copied a trial's final state
         run_function(trial, self.function, {name: api.get(ref) for name, ref in self._parameters.items()})
 
+    @own_work
     def error(self, trial_id: str) -> None:
         """Raise a trial's exception so that the controller receives it with its traceback."""
         error = self._errors.pop(trial_id)
         if isinstance(error, SystemExit):
             raise TuneError(f"the trial called sys.exit({error.code!r})") from error
         raise error
+
+
+def _ends_normally(error: BaseException) -> bool:
+    return _is_stop(error) or is_clean_exit(error)
 
 
 def _is_stop(error: BaseException) -> bool:

@@ -63,6 +63,8 @@ def _merge(known: Checkpoints, new: Checkpoints) -> None:
 class StudyBackup:
     """An actor that holds an in-memory copy of the database and references to the checkpoints."""
 
+    __zmesh_service__ = "the backup of a Tune experiment"
+
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         self._checkpoints: Checkpoints = {}

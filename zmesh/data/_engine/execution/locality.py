@@ -6,6 +6,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._base.own_work import own_work
 from zmesh.actor import ActorHandle
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.tables.blocks import compact
@@ -102,6 +103,7 @@ def cut_at_source(block: Block, parts: list[list[Block]], unusable_hosts: set[st
     ]
 
 
+@own_work
 def cut(table: Table, spans: list[Span]) -> list[Table | None]:
     """Return None, which shows success without a transfer, and a copy of each range of rows."""
     return [None, *(compact(span.read(table)) for span in spans)]

@@ -11,6 +11,7 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST, HostHealth
+from zmesh._base.own_work import own_work
 from zmesh.actor import kill
 from zmesh.data._engine.base import allocators
 from zmesh.data._engine.base.aliases import Table
@@ -39,6 +40,7 @@ class ChainActor:
         keeps: Replicate each block on two hosts, because lineage cannot recompute the output of an actor.
     """
 
+    @own_work
     def __init__(self, steps: tuple[Step, ...], rows_max: int | None, keeps: bool) -> None:
         self._steps, self._rows_max, self._keeps = steps, rows_max, keeps
         self._is_instantiated = False
@@ -129,6 +131,7 @@ class ActorPool:
         actor_class: Any = remote(subclass).options(**options)
         arguments = chain.steps, rows_max, count_live_hosts() > 1
         self._create_actor: Callable[[], Any] = partial(actor_class.remote, *arguments)
+        self._name = chain.name
         self._starting: dict[Any, Any] = {}  # {readiness ref: actor}
         self._calls_in_flight: dict[Any, int] = {}  # {actor: number of calls}, least recently called first
         self._calls: dict[Any, Any] = {}  # {ref of a TaskResult: the actor that computes it}
@@ -192,7 +195,7 @@ class ActorPool:
         local = [candidate for candidate in free if internal.node_of_actor(candidate) == host] if host else []
         actor = min(local or usable, key=lambda candidate: self._calls_in_flight[candidate])
         self._calls_in_flight[actor] = self._calls_in_flight.pop(actor) + 1
-        block, result = actor.work.options(num_returns=2).remote(parts, task, *refs)
+        block, result = actor.work.options(num_returns=2, name=self._name).remote(parts, task, *refs)
         self._calls[result] = actor
         return block, result
 

@@ -116,7 +116,7 @@ class _Rows:
             return
         first = self._line if self._is_first else streams.line_at(self._file, self._dialect.storage, self._offset)
         where = f"{self._file.path}, line {first + line}"
-        raise pa.ArrowInvalid(f"{where}: {problem}; {advice}; on_error='skip' skips such rows")
+        raise pa.ArrowInvalid(f"{where}: {problem}; {advice}; on_error='skip' skips such rows") from None
 
     def line_of(self, row: int) -> int:
         """Return the line, within the current chunk, on which a row of the chunk's table begins."""
