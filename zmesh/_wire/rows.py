@@ -71,7 +71,8 @@ def _dict_of(key_type: type, item_type: type) -> Check:
 
 
 Identity = Annotated[ProcessIdentity, tuple[NodeID, Count, PeerID, PeerID]]
-TaskKey = tuple[PeerID, Size]  # (owner, seq)
+TaskNumber = Annotated[int, range(1 << 64)]  # that of a detached actor's creation task is its random key
+TaskKey = tuple[PeerID, TaskNumber]  # (owner, seq)
 # A WAITING task's arguments are not ready. A SENT task has been sent to a worker, and may be running. Only an actor
 # reports RUNNING, for the calls that it is executing. Validation accepts any string.
 PendingState = Annotated[Literal["WAITING", "QUEUED", "SENT", "RUNNING"], str]
@@ -153,7 +154,7 @@ class FailureGroup(Row):
     nodes: Annotated[Sequence[NodeID], list[NodeID]]
     traceback: str
     owner: PeerID
-    seq: Size
+    seq: TaskNumber
     reason: str = ""  # see `reason_of` in runs.py
 
 
@@ -263,7 +264,7 @@ class PendingGroup(Row):
     wait_kind: Count  # a WaitKind
     since: Time
     owner: PeerID
-    seq: Size
+    seq: TaskNumber
     work_s: Time  # the estimated run time of all the tasks; for RUNNING calls, their CPU time so far
 
     @property

@@ -5,6 +5,7 @@ import ctypes
 import functools
 import gc
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -58,6 +59,29 @@ def test_stacks_and_profiles_interrupt_no_system_call(watch, library, tmp_path):
         watch.profile(seconds=0.1)
         writer.write(b".")
         assert zmesh.get(ref) == 1
+
+
+def test_detached_actors_survive_being_looked_at(watch):
+    @zmesh.remote(lifetime="detached", max_restarts=1)
+    class Db:
+        def __init__(self):
+            time.sleep(0.3)
+
+        def pid(self):
+            return os.getpid()
+
+    def look():
+        return watch.tasks(), watch.now(), watch.actors(), watch.failures(), watch.metrics()
+
+    actor = Db.options(name="db").remote()
+    look()
+    first = zmesh.get(actor.pid.remote())
+    os.kill(first, signal.SIGKILL)
+    until(lambda: look() and [(row["state"], row["restarts"]) for row in watch.actors()["rows"]] == [("ALIVE", 1)])
+    assert [row["function"].rpartition(".")[2] for row in watch.failures()["rows"]] == ["Db"]
+    look()
+    assert zmesh.get(actor.pid.remote()) != first
+    zmesh.kill(actor)
 
 
 def test_a_task_and_a_call_show_only_their_own_output(watch):
