@@ -335,13 +335,15 @@ class Listings:
     def _adopt(self, listing: Listing, base: dict[bytes, bytes], listed: Listed, asked_s: float) -> int:
         """Apply the difference from the records whose token was sent. Return the time of the latest change."""
         if listed.token != listing.token:
+            if listed.removed != [] or any(_size(base.get(name)) != _size(one) for name, one in listed.changed.items()):
+                listing.partition = None  # reading the files changes only their times
             if listed.removed is None:
                 listing.records, listing.variants = listed.changed, set()
             else:
                 listing.records = base | listed.changed
                 for name in listed.removed:
                     del listing.records[name]
-            listing.token, listing.partition = listed.token, None
+            listing.token = listed.token
             listing.variants.update(folded for name in listed.changed if (folded := _fold(name)) != name)
         listing.singles = {name: entry for name, entry in listing.singles.items() if entry.checked_s > asked_s}
         names: Iterable[bytes] = listing.singles
@@ -427,6 +429,14 @@ class Listings:
 @functools.lru_cache(64)
 def _compiled(pattern: str) -> re.Pattern[str]:
     return re.compile(pattern)
+
+
+def _size(record: bytes | None) -> int | None:
+    """Return the size of a regular file."""
+    if record is None:
+        return None
+    _, mode, _, size, *_ = RECORD.unpack(record)
+    return int(size) if stat.S_ISREG(mode) else None
 
 
 def _fold(name: bytes) -> bytes:
