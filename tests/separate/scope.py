@@ -28,7 +28,6 @@ SIDE_CHANNELS = (
             "a_job_waits_for_its_process_substitutions",
             "a_worker_death_fails_only_one_job",
             "commands_that_bypass_the_shell",
-            "jobs_run_in_a_directory_whose_name_is_not_utf8",
             "resume_accepts_other_blocks",
             "retry_failed_refuses_jobs",
             "retrying_failed_jobs",
@@ -97,6 +96,9 @@ ONE_HOST = {
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
         "tests/train/test_collective.py::test_a_member_keeps_its_store",  # only one host uses a file
         "tests/train/test_torch.py::test_ranks_on_one_node_share_a_store",
+    ),
+    "a directory whose name is not UTF-8 cannot be shared": (
+        "tests/cli/test_map.py::test_jobs_run_in_a_directory_whose_name_is_not_utf8",
     ),
     "replicas print to the program only on a private node": (
         "tests/serve/test_http.py::test_blocking_the_event_loop_warns",

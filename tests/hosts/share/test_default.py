@@ -3,7 +3,7 @@
 import pytest
 
 from tests.hosts.share.machines import FULL, HOME, PRELUDE, Machines, finish
-from tests.until import until
+from tests.until import HANGS_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -184,3 +184,12 @@ def test_actors_keep_their_cpus_while_their_code_arrives(lab):
         assert sorted(zmesh.get([probe.host.remote() for probe in probes])) == ["host-1"] * 2 + ["host-2"] * 2
     """
     twice(lab, program, command="base64 </dev/urandom | head -100000 | sed 's/^/#/' >large.py; python main.py")
+
+
+def test_a_directory_whose_name_is_not_utf8_is_refused_even_if_hosts_have_one(lab):
+    enter = r"mkdir -p /tmp/$'d\xff'; cd /tmp/$'d\xff'"
+    for host in 1, 2:
+        lab.check(host, enter)
+    process = lab.start(0, f"{enter}; touch in; zmesh map cat ::: in")
+    errors = process.communicate(timeout=HANGS_S)[1]
+    assert (process.returncode, "is not shared" in errors) == (1, True), errors

@@ -183,7 +183,7 @@ class ForkServer:
 
     def _send(self, request: tuple[object, ...], fds: list[int]) -> None:
         """Send a request, or queue it if the socket is full. The descriptors are closed once they are sent."""
-        self._pending.append((msgpack.packb(request), fds))
+        self._pending.append((msgpack.packb(request, unicode_errors="surrogateescape"), fds))
         self._send_pending()
 
     def _send_pending(self) -> None:
@@ -318,7 +318,7 @@ class _Server:
             return False
         if not data:
             return False
-        match msgpack.unpackb(data):
+        match msgpack.unpackb(data, unicode_errors="surrogateescape"):
             case ["spawn", peer, slot, variables, view]:
                 self._spawn(WorkerStart(peer, slot, self._boxes, variables, view, self._helper.fileno()), fds)
                 for fd in fds:
