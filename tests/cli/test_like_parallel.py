@@ -254,13 +254,13 @@ def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     (directory / "f1").write_text("a\nb\n")
     (directory / "f2").write_text("1\n2\n3\n")
     (directory / "numbers").write_text("".join(f"{number}\n" for number in range(1, 101)))
-    (directory / ".parallel").mkdir()
-    (directory / ".parallel" / "will-cite").touch()
+    (home := tmp_path_factory.mktemp("home")).joinpath(".parallel").mkdir()
+    (home / ".parallel" / "will-cite").touch()
     before = Path.cwd()
     os.chdir(directory)
     with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(prefix="zl") as runtime:
         patch.setenv("XDG_RUNTIME_DIR", runtime)
-        patch.setenv("HOME", str(directory))
+        patch.setenv("HOME", str(home))
         patch.setenv("SHELL", "/bin/bash")
         patch.setenv("PARALLEL_SHELL", "/bin/bash")
         yield directory
