@@ -20,6 +20,7 @@ from zmesh._base.validation import INT32_MAX
 from zmesh.actor import get_actor, kill
 from zmesh.remote_function import remote
 
+actor_options: dict[str, Any] = {}  # `zmesh launch` adds some
 _lock = threading.Lock()
 _numbers = itertools.count()
 _handles: dict[tuple[int, str], Any] = {}  # {(this process's ID, an actor's name): its handle}
@@ -54,7 +55,7 @@ def _own_address() -> Address:
         if session not in _own:
             address = Address(f"manager-{os.urandom(8).hex()}", session.actors.namespace, internal.node_info().run_dir)
             factory: Any = remote(ManagerActor)
-            actor = factory.options(name=address.name, num_cpus=0, max_concurrency=INT32_MAX).remote()
+            actor = factory.options(name=address.name, num_cpus=0, max_concurrency=INT32_MAX, **actor_options).remote()
             session.ending.insert(0, lambda: kill(actor))  # after the processes have ended: its calls may wait for ever
             _own[session], _handles[os.getpid(), address.name] = address, actor
         return _own[session]
@@ -97,7 +98,15 @@ _QueueMethods = _bases.MakeProxyType("QueueMethods", _QUEUE_METHODS)
 
 
 class QueueProxy(Proxy, _QueueMethods):  # type: ignore[misc,valid-type]
-    """A `queue.Queue`."""
+    """A `queue.Queue`. It holds pickles, because its host may be unable to load an item."""
+
+    def _callmethod(self, method: str, args: tuple[Any, ...] = (), kwds: dict[str, Any] | None = None) -> Any:
+        if method.startswith("put"):
+            kwds = dict(kwds or {})
+            item, *rest = args or [kwds.pop("item")]
+            args = internal.serialize(item, "the item"), *rest
+        result = super()._callmethod(method, args, kwds)
+        return internal.deserialize(result[0]) if method.startswith("get") else result
 
 
 class EventProxy(Proxy, _bases.EventProxy):  # type: ignore[misc]
