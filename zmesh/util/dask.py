@@ -30,7 +30,7 @@ from zmesh.util._private_api import private_api
 with private_api("dask", "2026.11"):
     from dask._task_spec import convert_legacy_graph, fuse_linear_task_spec
 
-__all__ = ["get", "persist"]
+__all__ = ["get", "persist"]  # and Cluster; see `__getattr__`
 
 # The task option for each resource in a dask annotation. All other resources are custom resources.
 _RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
@@ -38,7 +38,7 @@ _COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
 _STORE_OPTION = "zmesh.store-in-workers"  # of dask's configuration
 
 
-def get(dsk: Any, keys: Any, **_: Any) -> Any:
+def get(dsk: Any, keys: Any, **options: Any) -> Any:
     """Compute keys of a dask graph in the mesh. Thread-safe.
 
     Select it with `dask.config.set(scheduler=get)` or `x.compute(scheduler=get)`. Only the values of the requested keys
@@ -82,6 +82,8 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
                 api.cancel(ref)
                 ref.future()  # marks its error as read
             raise
+        if (hosts := options.get("zmesh_hosts")) is not None:  # `zmesh launch` reports them
+            hosts.update(api.get(list(completions.values())))
         lease.release()
         return nested_get(keys, dict(zip(wanted, values, strict=True)))
 
@@ -221,11 +223,19 @@ def _remote_function_for(
     )
 
 
-def _run(node: GraphNode, dependencies: tuple[Any, ...], *values: Any) -> tuple[Any, None]:
+def _run(node: GraphNode, dependencies: tuple[Any, ...], *values: Any) -> tuple[Any, str]:
     result = node(dict(zip(dependencies, values, strict=True)))
     for value in values:
         if type(value) is Shuffle:
             value.commit(node.key)
     if isinstance(result, weakref.ProxyTypes):  # the referent may be freed when this call returns, so return it instead
         result = result.__repr__.__self__
-    return result, None
+    return result, internal.node_info().id
+
+
+def __getattr__(name: str) -> Any:
+    if name != "Cluster":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from zmesh.util._dask_cluster import Cluster  # it needs the package `distributed`
+
+    return Cluster
