@@ -81,6 +81,17 @@ def once(command: str, on: Sequence[str]) -> int:
     return _connected(lambda: run_once(command, on), "auto", [])
 
 
+def attached(command: str, needs: dict[str, float], on: Sequence[str]) -> int:
+    """Connect to the mesh, run a command on a host with room for it, and return the command's exit code."""
+
+    def action() -> int:
+        from .attached import run_attached
+
+        return run_attached(command, needs, on)
+
+    return _connected(action, "auto", [] if on else _directories(Settings()))
+
+
 def _run(words: Sequence[str], settings: Settings) -> int:
     if settings.py is not None or settings.call is not None:
         from .python import run_lines

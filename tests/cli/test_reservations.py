@@ -1,5 +1,6 @@
 """Commands reserve CPUs, GPUs and memory, and see only their own GPUs."""
 
+import signal
 import subprocess
 import tempfile
 
@@ -48,3 +49,35 @@ def test_the_scarcest_resource_limits_the_jobs_of_a_node():
     totals = {"CPU": 8, "GPU": 1, "memory": 100}
     cases = [{"GPU": 0.2}, {"GPU": 0.1}, {"CPU": 3}, {"memory": 60}, {"CPU": 0}, {"CPU": 9}]
     assert [jobs_that_fit(needs, totals) for needs in cases] == [5, 8, 2, 1, 8, 0]
+
+
+def test_exec_waits_for_its_gpu(tmp_path):
+    command = [ZMESH, "exec", "--num-gpus", "1", "--", ALONE]
+    started = [subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) for _ in "abc"]
+    assert {(process.communicate(timeout=60)[0], process.returncode) for process in started} <= {
+        (b"0\n", 0),
+        (b"1\n", 0),
+    }
+    done = zmesh("exec", "--num-gpus", "2", "default", "--", "echo $CUDA_VISIBLE_DEVICES")
+    assert (done.returncode, done.stdout) == (0, "0,1\n")
+    for words in ("--num-gpus 3 -- true", "--all --num-cpus 1 -- true"):
+        assert zmesh("exec", *words.split()).returncode == 2
+
+
+def test_exec_passes_on_streams_and_the_exit_code(tmp_path):
+    text = "a line\n" * 100_000
+    done = zmesh("exec", "--", "cat; echo end >&2; exit 3", text=text, cwd=tmp_path)
+    assert (done.returncode, done.stdout == text, done.stderr) == (3, True, "end\n")
+    done = zmesh("exec", "--num-cpus", "4", "--", ZMESH, "exec", "--", "head", "-1", text=text, cwd=tmp_path)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "a line\n", "")
+
+
+def test_exec_passes_on_signals(tmp_path):
+    script = "trap 'echo got' USR1; echo ready; while :; do sleep 0.05 & wait; done"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([ZMESH, "exec", "--", script], cwd=tmp_path, **pipes) as process:
+        assert process.stdout.readline() == b"ready\n"
+        process.send_signal(signal.SIGUSR1)
+        assert process.stdout.readline() == b"got\n"
+        process.terminate()
+        assert process.wait(60) == 128 + signal.SIGTERM

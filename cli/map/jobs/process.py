@@ -37,9 +37,11 @@ class Process:
         job_env: The job's environment.
         out: The file descriptor for the job's standard output.
         err: The file descriptor for the job's standard error.
+        stdin: The file descriptor for its standard input, instead of what the task gives.
     """
 
-    def __init__(self, task: Task, job_env: JobEnvironment, out: int, err: int) -> None:
+    def __init__(self, task: Task, job_env: JobEnvironment, out: int, err: int, stdin: int | None = None) -> None:
+        self._stdin = stdin
         _wait_for_capacity(job_env)
         self._on_origin, self._piece_bytes = job_env.on_origin, job_env.piece_bytes
         self.began = time.time()
@@ -62,8 +64,11 @@ class Process:
 
         The pipe ends that the command inherits are registered with `child_ends`, so that this process closes them.
         """
-        if self._input is None:
-            stdin: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
+        stdin: tuple[Any, ...]
+        if self._stdin is not None:
+            stdin = (os.POSIX_SPAWN_DUP2, self._stdin, 0)
+        elif self._input is None:
+            stdin = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
         else:
             stdin = (os.POSIX_SPAWN_DUP2, self._input.reader, 0)
             child_ends.callback(os.close, self._input.reader)
@@ -103,6 +108,12 @@ class Process:
             self._input.close()
         for fd in self._exit_fds:
             os.close(fd)
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the command's process group, unless the command has finished. Thread-safe."""
+        if pid := self._pid:
+            with contextlib.suppress(ProcessLookupError):
+                _system.signal_group(pid, number)
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds`, and return whether the command has finished."""

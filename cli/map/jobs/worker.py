@@ -14,6 +14,7 @@ printed only when the job finishes.
 
 import contextlib
 import os
+import signal
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -99,13 +100,52 @@ def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerRep
         yield from _stream(task, job_env)
 
 
-def _stream(task: Task, job_env: JobEnvironment) -> Iterator[OutputChunk | list[Outcome]]:
+class Attached:
+    """The actor that runs the command of `zmesh exec`, whose input and signals arrive while it runs."""
+
+    def __init__(self, job_env: JobEnvironment) -> None:
+        from concurrent.futures import Future
+
+        self._job_env = job_env
+        self._reader, self._writer = os.pipe()
+        self._process: Future[Process] = Future()
+
+    def run(self, tasks: Sequence[Task]) -> Iterator[WorkerReport]:
+        """Like `stream`, for one job."""
+        try:
+            yield from _stream(tasks[0], self._job_env, self._reader, self._process.set_result)
+        finally:
+            if not self._process.done():
+                self._process.set_exception(MeshError("the command has not started"))
+            os.close(self._reader)
+
+    def write(self, data: bytes) -> bool:
+        """Pass on input, or its end. Block while the command does not read. Return whether it may take more."""
+        rest = memoryview(data)
+        with contextlib.suppress(BrokenPipeError):
+            while rest:
+                rest = rest[os.write(self._writer, rest) :]
+            if data:
+                return True
+        os.close(self._writer)
+        return False
+
+    def send_signal(self, name: str) -> None:
+        """Pass on a signal. Its number may differ between systems."""
+        if self._process.exception() is None:
+            self._process.result().send_signal(signal.Signals[name])
+
+
+def _stream(
+    task: Task, job_env: JobEnvironment, stdin: int | None = None, started: Callable[[Process], object] = id
+) -> Iterator[OutputChunk | list[Outcome]]:
     with contextlib.ExitStack() as stack:
         ends = [os.pipe() for _ in range(2)]
         pipes = [(stack.enter_context(open(out, "rb", 0)), open(into, "wb", 0)) for out, into in ends]  # noqa: SIM115
         stack.enter_context(_directory(job_env.directory))
         read_files = stack.enter_context(staged_files(task, job_env))
-        process = stack.enter_context(Process(task, job_env, *(writer.fileno() for _, writer in pipes)))
+        process = stack.enter_context(Process(task, job_env, *(writer.fileno() for _, writer in pipes), stdin=stdin))  # type: ignore[misc]
+        started(process)
         for _, writer in pipes:
             writer.close()
         written = 0
