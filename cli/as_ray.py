@@ -1,14 +1,12 @@
 """`zmesh as-ray`: runs a command in which `import ray` gives zmesh."""
 
-import os
-import signal
 import sys
 
 import click
 
 from zmesh import as_ray
 
-NOT_EXECUTABLE, NOT_FOUND = 126, 127  # the exit codes of a shell
+from .process import become
 
 
 @click.command("as-ray", context_settings={"allow_interspersed_args": False})
@@ -36,11 +34,4 @@ def as_ray_command(command: tuple[str, ...], check: bool) -> None:
         from zmesh.as_ray._check import report
 
         sys.exit(report(command, click.echo))
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the command would inherit that
-        signal.signal(number, signal.SIG_DFL)
-    try:
-        os.execvp(command[0], command)
-    except (OSError, ValueError) as error:
-        advice = f". Try `zmesh as-ray python {command[0]}`" if command[0].endswith(".py") else ""
-        click.echo(f"zmesh: cannot run {command[0]!r}: {getattr(error, 'strerror', error)}{advice}", err=True)
-        sys.exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)
+    become(command, "as-ray")

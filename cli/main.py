@@ -32,8 +32,9 @@ SECTIONS = {
         "completion": Subcommand("completion", "completion", "Print a shell completion script."),
     },
     "Run": {
+        "launch": Subcommand("launch", "launch", "Run an unchanged program with its pools on the mesh."),
         "map": Subcommand("map.command", "map_command", "Run a command for each line of input, in parallel."),
-        "exec": Subcommand("exec", "execute", "Run a command once on one host, or on every host."),
+        "exec": Subcommand("exec", "execute", "Run a command once on a host with room, a given one, or all."),
         "run": Subcommand("jobs", "run", "Run a command as a job and stream its output."),
         "as-ray": Subcommand("as_ray", "as_ray_command", "Run a program that imports ray, on zmesh."),
         "job": Subcommand("jobs", "job", "Submit and manage jobs."),

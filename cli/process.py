@@ -11,6 +11,7 @@ from typing import Any
 from zmesh.exceptions import AlreadyRunningError, ConfigError, MeshError, TaskError
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
+NOT_EXECUTABLE, NOT_FOUND = 126, 127  # the exit codes of a shell
 
 
 def run(command: Callable[[], Any], *, is_whole_process: bool) -> Any:
@@ -39,6 +40,20 @@ def run(command: Callable[[], Any], *, is_whole_process: bool) -> Any:
         except OSError:
             os.dup2(nowhere, 2)
         sys.exit(1)
+
+
+def become(command: tuple[str, ...], subcommand: str) -> None:
+    """Replace this process by a command, or exit as a shell does if that fails."""
+    import signal
+
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the command would inherit that
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvp(command[0], command)
+    except (OSError, ValueError) as error:
+        advice = f". Try `zmesh {subcommand} python {command[0]}`" if command[0].endswith(".py") else ""
+        print(f"zmesh: cannot run {command[0]!r}: {getattr(error, 'strerror', error)}{advice}", file=sys.stderr)
+        sys.exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)
 
 
 def describe(error: MeshError) -> tuple[str, int]:

@@ -56,6 +56,7 @@ LIBRARIES = {
             "tests/hosts/test_integrations.py",
         ),
         "tests/mesh/integrations/",
+        *("zmesh/_launch/", "tests/launch/"),
     ),
 }
 SUITES = LIBRARIES | {

@@ -10,6 +10,7 @@ GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 PER_WORKER = (*GPUS, "OMP_NUM_THREADS")  # each worker sets these for the CPUs and GPUs of its task
 HOST_PATHS = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # another host keeps its own even if the program sets them
 NAMED = "ZMESH_SEND_ENV"  # names, separated by commas, that are sent although they are on the lists below
+LAUNCH = "ZMESH_LAUNCH"  # the process ID of the command of `zmesh launch`
 POST_MORTEM = ("ZMESH_POST_MORTEM", "RAY_DEBUG_POST_MORTEM")  # if one is 1, a task that raises waits in the debugger
 
 _OF_A_HOST = (
@@ -37,6 +38,17 @@ def is_credential(name: str, value: str) -> bool:
     return bool(re.fullmatch(_CREDENTIAL, name) or re.search(_PASSWORD_IN_VALUE, value))
 
 
+def without_launcher(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables without what `zmesh launch` has added, which does not apply to nodes and workers."""
+    rest = {name: value for name, value in environment.items() if name != LAUNCH}
+    paths = rest.get("PYTHONPATH", "").split(":")
+    others = [path for path in paths if not path.endswith("/zmesh/_launch/site")]
+    if others != paths:
+        del rest["PYTHONPATH"]
+        rest |= {"PYTHONPATH": ":".join(others)} if others else {}
+    return rest
+
+
 def named(environment: Mapping[str, str]) -> list[str]:
     """Return the variables that the user has asked to send in any case."""
     return environment.get(NAMED, "").replace(",", " ").split()
@@ -44,6 +56,7 @@ def named(environment: Mapping[str, str]) -> list[str]:
 
 def portable(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that are sent to other hosts."""
+    environment = without_launcher(environment)
     always = {NAMED, *POST_MORTEM, *named(environment)}
     conda_prefix = environment.get("CONDA_PREFIX")  # its activation sets paths, such as GDAL_DATA
 

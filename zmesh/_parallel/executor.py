@@ -123,8 +123,9 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
         self._capturer = Capturer(self._destination)
         is_forked = getattr(mp_context, "get_start_method", lambda allow_none: "fork")(allow_none=False) == "fork"
-        self._initial = Inheritance(self._destination, initial, is_forked=is_forked)
         self._exits = Exits(self._end_idle_workers, delays_exit=self._delays_exit)
+        given = getattr(mp_context, "zmesh_variables", {})
+        self._initial = Inheritance(self._destination, initial, given, is_forked=is_forked)
         self._placement = Placement(options or {})
         # It starts threads when they are needed, and lets them finish their work before the program ends.
         self._threads = (futures.ThreadPoolExecutor if self._delays_exit else DaemonThreads)(

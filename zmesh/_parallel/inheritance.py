@@ -25,10 +25,14 @@ class Inheritance:
 
     Args:
         initial: The ref of the initializer and its arguments, if there is one.
+        given: As for `Recorder`.
         is_forked: Whether the workers inherit anything. Spawned ones do not.
     """
 
-    def __init__(self, pool: by_value.Pool, initial: list[Any], *, is_forked: bool) -> None:
+    def __init__(
+        self, pool: by_value.Pool, initial: list[Any], given: dict[str, dict[str, Any]], *, is_forked: bool
+    ) -> None:
+        self._given = given
         self._pool, self._initial, self._is_forked = pool, initial, is_forked
         self._authkey = bytes(process.current_process().authkey)
         self._lock = threading.RLock()
@@ -46,7 +50,7 @@ class Inheritance:
         with self._lock:
             session = get_current()
             if self._is_due and not (session and session.information.get("local")):
-                modules = self._record_modules() if user_modules() else {}
+                modules = self._record_modules() if user_modules() or self._given else {}
                 settings = warning_filters.current(), library_settings.current()
                 self._state = pickle.dumps((*settings, modules, os.path.expanduser("~")))
             self._is_due = False
@@ -54,10 +58,11 @@ class Inheritance:
     def _record_modules(self) -> dict[str, int]:
         from zmesh._runtime.values.module_state import Recorder
 
-        recorder = Recorder(lambda data: data if len(data) <= INLINE_BYTES_MAX else self._set_aside(data))
+        recorder = Recorder(lambda data: data if len(data) <= INLINE_BYTES_MAX else self._set_aside(data), self._given)
         with by_value.for_pool(self._pool), warning_filters.repeating_imports():
             modules = {name: self._set_aside(pickle.dumps(state)) for name, state in recorder.modules()}
         self._refs = recorder.refs
+        self._given.clear()  # it would keep the program's values alive
         return modules
 
     def _set_aside(self, data: bytes) -> int:

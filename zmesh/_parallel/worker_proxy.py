@@ -23,6 +23,8 @@ STALL_S = 0.05  # if a batch takes longer, its unstarted calls are withdrawn and
 STALL_ROUND_TRIPS, STALL_MAX_S = 16, 2.0
 FILL = 0.8  # a batch grows until it is expected to take this share of its limit
 
+used_hosts: set[str] = set()  # the nodes on which this process's calls have run, for `zmesh launch`
+
 
 class Call:
     """A submitted call and its future."""
@@ -195,6 +197,7 @@ class WorkerProxy:
         if not self.has_replied and self.started:
             with contextlib.suppress(MeshError):  # zmesh was shut down
                 self.host = node_of_actor(self._actor)
+            used_hosts.update(filter(None, [self.host]))
 
     def record_batch(self, calls: int, seconds: float, stall_s: float = STALL_S) -> None:
         """Adjust the batch size, given the size and duration of the last batch, and the limit of that duration."""

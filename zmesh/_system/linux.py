@@ -110,6 +110,13 @@ def _checked(result: int) -> int:
 # Files and shared memory.
 
 
+def shared_mappings() -> list[str]:
+    """Return the names of what this process has mapped for writing, and shares, except semaphores and memory files."""
+    with open("/proc/self/maps", "rb") as file:
+        names = [os.fsdecode(line.split(None, 5)[-1].strip()) for line in file if b" rw-s " in line]
+    return [name for name in names if not name.startswith(("/memfd:", "anon_inode:")) and "/sem." not in name]
+
+
 def memory_file(name: str) -> int:
     """Return the descriptor of a new in-memory file without a path, which can be sealed and is closed on exec."""
     if hasattr(os, "memfd_create"):

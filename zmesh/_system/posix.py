@@ -80,6 +80,14 @@ _inherited_holders: "list[_Holder]" = []  # never deleted, since their descripto
 # Files and shared memory.
 
 
+def shared_mappings() -> list[str]:
+    """Only the objects of the module `mmap` are found, and they have no names."""
+    import gc
+
+    found = [value for value in gc.get_referrers(mmap.mmap) if isinstance(value, mmap.mmap) and not value.closed]
+    return ["an mmap" for value in found if not memoryview(value).readonly]
+
+
 def memory_file(name: str) -> int:
     """It is an unlinked temporary file. Objects of `shm_open` cannot be read, resized or mapped privately."""
     return fallbacks.temporary_file()

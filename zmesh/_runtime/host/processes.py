@@ -14,6 +14,7 @@ from time import monotonic, time
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from zmesh import _system, exceptions
+from zmesh._options.variables import without_launcher
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
@@ -211,7 +212,7 @@ def _launch(*, private: bool) -> "tuple[subprocess.Popen[bytes], int]":
     # packages there, such as `tests`, shadow the user's packages.
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
     path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(exceptions.__file__))])
-    variables = os.environ | path_variables
+    variables = without_launcher(os.environ) | path_variables
     if not (private and variables.get("PYTHONHASHSEED", "").isdigit()):
         variables["PYTHONHASHSEED"] = HASH_SEED
     if not private:  # ssh and systemd activate no environment

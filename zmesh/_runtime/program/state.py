@@ -54,13 +54,20 @@ def library_variables() -> dict[bytes, bytes]:
 
 def _changed_variables() -> dict[bytes, bytes | None]:
     """Return the environment variables that have changed since this process started. Deleted ones map to None."""
-    initial = _system.initial_environment(os.getpid())
+    initial = _without_launcher(_system.initial_environment(os.getpid()))
     if not initial:
         return {}
-    now = dict(os.environb)
+    now = _without_launcher(dict(os.environb))
     changed: dict[bytes, bytes | None] = {name: value for name, value in now.items() if initial.get(name) != value}
     changed |= {name: None for name in initial if name not in now}
     return {name: value for name, value in changed.items() if name and name not in _PER_WORKER}
+
+
+def _without_launcher(environment: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    if variables.LAUNCH.encode() not in environment:
+        return environment
+    decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}
+    return {os.fsencode(name): os.fsencode(value) for name, value in variables.without_launcher(decoded).items()}
 
 
 def shell_state(node_pid: int) -> dict[str, Any]:
@@ -68,7 +75,7 @@ def shell_state(node_pid: int) -> dict[str, Any]:
 
     "inherited" holds those that the node lacks. It may hold credentials, so the node keeps it to itself.
     """
-    ours = _system.initial_environment(os.getpid()) or dict(os.environb)
+    ours = _without_launcher(_system.initial_environment(os.getpid()) or dict(os.environb))
     theirs = _system.initial_environment(node_pid)
     made_absolute = [name for name in _NODE_PATHS if not ours.get(name, b"").startswith(b"/")]
     excluded = (*_PER_WORKER, *made_absolute)

@@ -164,12 +164,16 @@ def dumps(value: Any, refs: list[Any], normalize: Any = None) -> bytes | None:
 
 
 class Recorder:
-    """Records the modules once. `wrap` turns a pickle into what the variable holds as its `data`."""
+    """Records the modules once. `wrap` turns a pickle into what the variable holds as its `data`.
 
-    def __init__(self, wrap: Callable[[bytes], Any]) -> None:
-        self._wrap = wrap
+    `given` has variables by module, also for installed ones. They are recorded instead of that module's globals.
+    """
+
+    def __init__(self, wrap: Callable[[bytes], Any], given: Mapping[str, dict[str, Any]] = {}) -> None:
+        self._wrap, self._given = wrap, given
         self.refs: list[Any] = []
         self._modules = {module.__name__: module for module in user_modules()}
+        self._modules |= {name: sys.modules[name] for name in given if hasattr(sys.modules.get(name), "__file__")}
         # Objects such as `sys.path` and `os.environ` belong to a library, also if a module has a name for them.
         libraries = [
             list(vars(module).values())
@@ -186,10 +190,8 @@ class Recorder:
         for name, module in self._modules.items():
             if not importability.is_by_value(module):
                 values = vars(module).copy()
-                yield (
-                    name,
-                    ModuleState(values["__file__"], self._record_all(values, name, DEPTH_MAX), frozenset(values)),
-                )
+                variables = self._record_all(self._given.get(name, values), name, DEPTH_MAX)
+                yield name, ModuleState(values["__file__"], variables, frozenset([*values, *variables]))
 
     def _record_all(self, values: Mapping[Any, Any], module: str, depth: int) -> dict[Any, Variable]:
         variables = {}

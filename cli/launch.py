@@ -1,0 +1,28 @@
+"""`zmesh launch`: runs a command whose pools use the mesh."""
+
+import os
+
+import click
+
+from zmesh._options.variables import LAUNCH, without_launcher
+
+from .process import become
+
+
+@click.command("launch", context_settings={"allow_interspersed_args": False})
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
+def launch(command: tuple[str, ...]) -> None:
+    """Run COMMAND with the pools of its Python processes on the mesh.
+
+    That applies to multiprocessing, ProcessPoolExecutor, joblib and dask. A pool that needs this machine stays here,
+    and a last line on stderr says why. Exits with the command's exit code.
+
+    \b
+    zmesh launch python analysis.py
+    zmesh launch some-tool --jobs 64 input.csv
+    """
+    from zmesh._launch import SITE
+
+    others = without_launcher(os.environ).get("PYTHONPATH")
+    os.environ.update({LAUNCH: str(os.getpid()), "PYTHONPATH": os.pathsep.join(filter(None, (SITE, others)))})
+    become(command, "launch")

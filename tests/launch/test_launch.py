@@ -1,0 +1,267 @@
+"""A launched program prints what the original does, and its last line says where the calls went."""
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import textwrap
+
+import pytest
+
+from tests.cli.test_map import ZMESH
+
+PRELUDE = """
+import concurrent.futures as futures, multiprocessing as mp, os, sys, threading
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import Pool
+
+def square(x):
+    return x * x
+"""
+# An installed package that passes its settings to its workers by forking.
+TOOL = {
+    "__init__.py": "",
+    "odd.py": "class Meta(type):\n    __hash__ = None\nodd = Meta('Odd', (), {})()",
+    "settings.py": "class Limits:\n    top = 0\nFACTOR, TABLE, HANDLE = None, {'add': [0]}, None",
+    "work.py": "from tool import settings\n"
+    "def work(x):\n    return x * settings.FACTOR + settings.TABLE['add'][0] + settings.Limits.top\n"
+    "def is_open(_):\n    return settings.HANDLE is not None",
+}
+IN_THE_MESH = {  # {name: (the number of calls, the program)}
+    "pools": (
+        15,
+        """
+        import multiprocessing.pool
+
+        class Counting(mp.pool.Pool):
+            def count(self, items):
+                return sum(self.imap_unordered(square, iter(items)))
+
+        def start(n):
+            global offset
+            offset = n
+
+        def shifted(x, y):
+            return x + y + offset
+
+        if __name__ == "__main__":
+            with Pool(2, start, [10]) as pool, mp.pool.ThreadPool(2) as threads:
+                print(isinstance(pool, mp.pool.Pool), pool.starmap(shifted, [(1, 2), (3, 4)]), threads.map(square, [2]))
+                print(type(pool.apply_async(square, ["x"]).wait()), pool.apply(shifted, [1], {"y": 2}))
+            with Counting(2) as pool:
+                print(pool.count(range(3)))
+            pool = mp.get_context("spawn").Pool(2)
+            result = pool.map_async(square, range(3))
+            pool.close()
+            pool.join()
+            with ProcessPoolExecutor(2, initializer=start, initargs=[5]) as executor:
+                print(result.get(), list(executor.map(shifted, range(5), range(5), chunksize=2)))
+        """,
+    ),
+    "installed globals": (
+        4,
+        """
+        from tool import settings, work
+        settings.FACTOR, settings.TABLE["add"][0], settings.Limits.top = 3, 10, 100
+        with mp.get_context("fork").Pool(2) as pool:
+            settings.FACTOR = None
+            print(pool.map(work.work, range(4)))
+        """,
+    ),
+    "settings that spawned workers repeat": (
+        2,
+        """
+        from tool import settings, work
+        settings.FACTOR = 3
+        if __name__ == "__main__":
+            with ProcessPoolExecutor(2, mp.get_context("spawn")) as executor:
+                print(list(executor.map(work.work, range(2))))
+        """,
+    ),
+    "manager": (
+        2,
+        """
+        if __name__ == "__main__":
+            with mp.Manager() as manager, Pool(2) as pool:
+                seen = manager.list()
+                pool.map(seen.append, [1, 2])
+                process = mp.Process(target=seen.append, args=[3])
+                process.start()
+                process.join()
+                print(sorted(seen))
+        """,
+    ),
+    "joblib and tqdm": (
+        8,
+        """
+        from joblib import Parallel, delayed
+        from tqdm.contrib.concurrent import process_map
+        if __name__ == "__main__":
+            print(process_map(square, range(2), max_workers=2, disable=True))
+            for backend in "loky", "multiprocessing", "threading":
+                print(Parallel(-1, backend)(delayed(square)(x) for x in range(3)))
+            print(Parallel()(delayed(square)(x) for x in range(3)))
+        """,
+    ),
+}
+LOCAL = {  # {a part of the reason: the program, which runs with `fork`}
+    "shared memory": """
+        array = memoryview(mp.RawArray("b", 2)).cast("B")
+        def fill(i):
+            array[i] = 7
+        with Pool(2) as pool:
+            pool.map(fill, range(2))
+        print(list(array))
+        """,
+    "Lock of multiprocessing": """
+        from tool import settings, work
+        settings.HANDLE = mp.Lock()
+        with ProcessPoolExecutor(2) as executor:
+            print(executor.submit(work.is_open, 0).result())
+        """,
+    "tool.settings.HANDLE": """
+        from tool import settings, work
+        settings.HANDLE = open(os.devnull, "w")
+        with Pool(2) as pool:
+            print(pool.map(work.is_open, [0]))
+        """,
+    "cannot travel": """
+        log = open(os.devnull, "w")
+        def start():
+            global text
+            text = "abc"
+        def write(_):
+            return log.write(text)
+        with Pool(2, start) as pool:
+            print(pool.map(write, [0]))
+        """,
+    "`rate` has changed": """
+        def scaled(x):
+            return rate * x
+        with ProcessPoolExecutor(2) as executor:
+            for rate in (2, 3):
+                print(executor.submit(scaled, 5).result())
+        """,
+    "given a Connection": """
+        ours, theirs = mp.Pipe()
+        with Pool(2) as pool:
+            pool.apply(theirs.send, [1])
+        print(ours.recv())
+        """,
+    "its own way": """
+        import multiprocessing.pool
+        class Own(mp.pool.Pool):
+            Process = staticmethod(lambda context, **options: context.Process(**options))
+        with Own(2) as pool:
+            print(pool.map(square, [3]))
+        """,
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def node():
+    with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(prefix="zm") as runtime:
+        patch.setenv("XDG_RUNTIME_DIR", runtime)
+        patch.delenv("ZMESH_NODE", raising=False)
+        subprocess.run([ZMESH, "up", "--num-cpus", "3"], check=True, capture_output=True, timeout=60)
+        yield
+        subprocess.run([ZMESH, "down"], check=True, capture_output=True, timeout=60)
+
+
+@pytest.fixture
+def run(tmp_path):
+    package = tmp_path / "site-packages/tool"
+    package.mkdir(parents=True)
+    for name, text in TOOL.items():
+        (package / name).write_text(text)
+
+    def run(program, *prefix, **variables):
+        (tmp_path / "main.py").write_text(PRELUDE + textwrap.dedent(program))
+        variables = os.environ | {"PYTHONPATH": str(package.parent)} | variables
+        command = [*prefix, sys.executable, "main.py"]
+        return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=120)
+
+    return run
+
+
+def last_line_of(run, program):
+    original, launched = run(program), run(program, ZMESH, "launch")
+    assert (original.returncode, launched.returncode) == (0, 0), original.stderr + launched.stderr
+    assert launched.stdout == original.stdout != ""
+    line, *others = launched.stderr.splitlines()
+    assert not others, launched.stderr
+    return line
+
+
+def cases(names, quick):
+    return [name if name in quick else pytest.param(name, marks=pytest.mark.slow) for name in names]
+
+
+@pytest.mark.parametrize("name", cases(IN_THE_MESH, ("pools", "installed globals", "joblib and tqdm")))
+def test_calls_run_in_the_mesh(run, name):
+    calls, program = IN_THE_MESH[name]
+    assert last_line_of(run, program) == f"zmesh: {calls} calls went to 1 host"
+
+
+@pytest.mark.parametrize("reason", cases(LOCAL, ("shared memory", "cannot travel", "`rate` has changed")))
+def test_a_pool_that_needs_this_machine_stays_here(run, reason):
+    line = last_line_of(run, "mp.set_start_method('fork')\n" + textwrap.dedent(LOCAL[reason]))
+    assert "stayed local, because" in line
+    assert reason in line
+
+
+def test_pools_fill_the_mesh_and_workers_are_unchanged(run):
+    program = """
+        import subprocess
+        def inspect(_):
+            code = "import sys; print('zmesh' in sys.modules)"
+            return hasattr(mp.cpu_count, "__wrapped__"), subprocess.check_output([sys.executable, "-c", code])
+        if __name__ == "__main__":
+            with Pool() as pool:
+                print(mp.cpu_count(), pool._processes, os.cpu_count(), pool.apply(inspect, [0]))
+        """
+    done = run(program, ZMESH, "launch", "sh", "-c", '"$@"; true', "sh")
+    assert done.stdout == f"3 3 {os.cpu_count()} (False, b'False\\n')\n"
+    assert done.stderr == "zmesh: 1 call went to 1 host\n"
+
+
+def test_without_a_mesh_everything_stays_local(run):
+    program = "if __name__ == '__main__': print(mp.cpu_count(), Pool(2).map(square, [2]), mp.Manager().list([1]))"
+    with tempfile.TemporaryDirectory(prefix="zm") as runtime:
+        done = run(program, ZMESH, "launch", XDG_RUNTIME_DIR=runtime)
+    assert done.stdout == f"{os.cpu_count()} [4] [1]\n"
+    assert "a Pool stayed local, because no mesh is running" in done.stderr
+
+
+def test_a_program_without_pools_is_left_alone(run, tmp_path):
+    (tmp_path / "site-packages/sitecustomize.py").write_text("own = 1")
+    program = """
+        import sitecustomize, tool.odd
+        print(sitecustomize.own, [name for name in sys.modules if name.startswith("zmesh._runtime")])
+        sys.exit(7)
+        """
+    done = run(program, ZMESH, "launch")
+    assert (done.returncode, done.stdout) == (7, "1 []\n")
+    assert done.stderr == "zmesh: 0 calls went to 0 hosts; this process used no pool that zmesh knows\n"
+    assert run("os.kill(os.getpid(), 15)", ZMESH, "launch").returncode == -signal.SIGTERM
+
+
+@pytest.mark.slow
+def test_dask_leaves_its_threads_unless_they_share_state(run):
+    program = """
+        import dask, dask.array, dask.bag
+        seen = []
+        def note(x):
+            seen.append(x)
+        if __name__ == "__main__":
+            print(dask.array.arange(10, chunks=5).sum().compute(), dask.delayed(square)(3).compute())
+            print(dask.bag.range(4, 2).map(square).compute(), dask.delayed(note)(1).compute(), seen)
+            print(dask.delayed(os.getpid)().compute(scheduler="threads") == os.getpid())
+            from tool import settings, work
+            settings.FACTOR = 3
+            print(dask.delayed(work.work)(2).compute())
+        """
+    line = last_line_of(run, program)
+    assert "1 host; a dask graph stayed local, because its threads share the variable `seen`" in line
+    assert line.endswith("`tool.settings.FACTOR`")

@@ -1,0 +1,240 @@
+"""The routes of `multiprocessing.Pool`, `ProcessPoolExecutor` and joblib's loky backend.
+
+`construct` stands for the pool's constructor, and `call` for its other patched methods. Both get the original.
+"""
+
+import os
+import signal
+import sys
+import types
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from zmesh._launch import report
+from zmesh._launch.routes import Fork, Route, StaysLocal
+from zmesh._parallel.executor import Executor
+from zmesh._parallel.pool import Pool
+
+SAMPLE = 100  # the number of a map's items that are checked
+_NONE_BYTES = 4  # the size of the pickle that tells a worker to exit
+
+
+def _local_cpus() -> int:
+    return max(2, os.cpu_count() or 1)
+
+
+def _initialize_later(package: str, initializer: Callable[..., object], initargs: Iterable[Any]) -> None:
+    """In a local worker that may never be needed: run the pool's initializer only when the first call arrives."""
+    pickler = sys.modules[f"{package}.reduction"].ForkingPickler
+    loads, on_interrupt = pickler.loads, signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    def load_first(data: bytes, *args: Any, **kwargs: Any) -> Any:
+        pickler.loads = loads
+        if len(data) > _NONE_BYTES:
+            signal.signal(signal.SIGINT, on_interrupt)
+            initializer(*initargs)
+        return loads(data, *args, **kwargs)
+
+    pickler.loads = load_first
+
+
+class _ProcessRoute(Route):
+    """What the two pools of the standard library have in common."""
+
+    def __init__(self, cls: type[Any], base: type[Any]) -> None:
+        super().__init__(f"a {cls.__name__}")
+        self._cls, self._base = cls, base
+        self._mesh: Any = None
+
+    def _prepare(self, size: int | None, context: Any, initializer: Any, initargs: Any) -> None:
+        """Raise StaysLocal if what is known when the workers are forked rules out the mesh."""
+        subclasses = self._cls.__mro__[: self._cls.__mro__.index(self._base)]
+        own = {name for cls in subclasses if cls.__module__ != "joblib.pool" for name in vars(cls)} & {
+            *vars(self._base)
+        }
+        is_custom = any(name == "Process" or (name[0] == "_" and name[:2] != "__") for name in own)
+        if is_custom or type(context).__module__ not in ("multiprocessing.context", "multiprocess.context"):
+            raise StaysLocal("it starts its workers in its own way")
+        if size is not None and size <= 1:
+            raise StaysLocal("it has one worker")
+        self.check_process()
+        if str(getattr(initializer, "__module__", "")).startswith("tqdm.") and initializer.__name__ == "set_lock":
+            initializer, initargs = None, ()
+        self._initial = initializer, tuple(initargs)
+        self.check(self._initial)
+        self._fork = Fork(context.get_start_method())
+
+    def _check_call(self, call: Any) -> None:
+        if self._mesh is None:
+            self.check_process()
+        self.check(call)
+        self._fork.check(self, has_started=self._mesh is not None)
+
+    def _context(self) -> Any:
+        """Return the context for the pool in the mesh."""
+        return types.SimpleNamespace(zmesh_variables=self._fork.variables)
+
+
+class PoolRoute(_ProcessRoute):
+    """The route of a `Pool` of `multiprocessing` or `multiprocess`."""
+
+    def construct(
+        self,
+        original: Any,
+        pool: Any,
+        processes: int | None = None,
+        initializer: Any = None,
+        initargs: Any = (),
+        maxtasksperchild: int | None = None,
+        context: Any = None,
+    ) -> None:
+        """Start the local workers: as usual if they are needed, and otherwise at most one for each CPU."""
+        package = self._base.__module__.partition(".")[0]
+        self._size, self._tasks_max, self._pool = processes, maxtasksperchild, weakref.ref(pool)
+        with self.deciding():
+            self._prepare(processes, context or sys.modules[package].get_context(), initializer, initargs)
+            processes = min(processes or _local_cpus(), _local_cpus())
+            if initializer is None or callable(initializer):
+                initializer, initargs = (
+                    _initialize_later,
+                    (package, initializer or tuple, initargs if initializer else ()),
+                )
+        original(pool, processes, initializer, initargs, maxtasksperchild, context)
+        if not self.reason:
+            pool._processes = self._size or report.mesh_cpus()  # libraries divide their work by it
+
+    def call(self, name: str, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Submit to one of the two pools, or end both."""
+        if name in ("close", "terminate", "join", "__exit__"):
+            original(*args, **kwargs)
+            return getattr(self._mesh, name)(*args, **kwargs) if self._mesh else None
+        if self.reason or getattr(self._pool(), "_state", "") != "RUN":
+            return original(*args, **kwargs)
+        if name != "apply_async":
+            return self._map(name, original, *args, **kwargs)
+        if not self._uses_mesh((args[:3], [kwargs.get(key) for key in ("func", "args", "kwds")])):
+            return original(*args, **kwargs)
+        report.calls[0] += 1
+        return self._mesh.apply_async(*args, **kwargs)
+
+    def _map(self, name: str, original: Any, /, func: Any, iterable: Any, *args: Any, **kwargs: Any) -> Any:
+        if not name.startswith("imap") and not hasattr(iterable, "__len__"):
+            iterable = list(iterable)
+        if not self._uses_mesh((func, iterable[:SAMPLE] if type(iterable) in (list, tuple) else ())):
+            return original(func, iterable, *args, **kwargs)
+        if hasattr(iterable, "__len__"):
+            report.calls[0] += len(iterable)
+        else:
+            iterable = _counted(iterable)
+        return getattr(self._mesh, name)(func, iterable, *args, **kwargs)
+
+    def _uses_mesh(self, call: Any) -> bool:
+        with self.deciding():
+            self._check_call(call)
+            self._mesh = self._mesh or Pool(self._size, *self._initial, self._tasks_max, self._context())
+        return not self.reason
+
+
+def _counted(items: Iterable[Any]) -> Iterator[Any]:
+    for item in items:
+        report.calls[0] += 1
+        yield item
+
+
+class ExecutorRoute(_ProcessRoute):
+    """The route of a `ProcessPoolExecutor`, which starts its workers at the first call."""
+
+    def construct(
+        self, original: Any, executor: Any, max_workers: int | None = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Create the local executor."""
+        original(executor, max_workers, *args, **kwargs)
+        self._size, self._executor, self._local_size = max_workers, weakref.ref(executor), executor._max_workers
+        executor._max_workers = max_workers or report.mesh_cpus() or self._local_size  # as above
+
+    def call(self, name: str, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Submit to one of the two executors, or end both."""
+        executor: Any = self._executor()
+        if name != "submit":
+            try:
+                return getattr(self._mesh, name)(*args, **kwargs) if self._mesh else None
+            finally:
+                original(*args, **kwargs)
+        if args and not (self.reason or executor._shutdown_thread):
+            with self.deciding():
+                self._start(executor, (args, kwargs))
+            if not self.reason:
+                is_chunk = getattr(args[0], "func", None) is sys.modules[self._base.__module__]._process_chunk
+                report.calls[0] += len(args[1]) if is_chunk else 1
+                return self._mesh.submit(*args, **kwargs)
+            executor._max_workers = self._local_size
+        return original(*args, **kwargs)
+
+    def _start(self, executor: Any, call: Any) -> None:
+        if self._mesh is not None:
+            self._check_call(call)
+            return
+        initializer, initargs = executor._initializer, executor._initargs
+        self._prepare(self._size, executor._mp_context, initializer, initargs)
+        self._check_call(call)
+        if executor._mp_context.get_start_method() == "fork":  # a later call may need what the program holds now
+            self._local_size = min(self._local_size, _local_cpus())
+            size, executor._max_workers = executor._max_workers, self._local_size
+            executor._initializer = _initialize_later
+            executor._initargs = "multiprocessing", initializer or tuple, initargs if initializer else ()
+            executor._start_executor_manager_thread()
+            executor._max_workers = size
+        tasks_max = executor._max_tasks_per_child
+        self._mesh = Executor(self._size, self._context(), *self._initial, max_tasks_per_child=tasks_max)
+
+
+class JoblibRoute(Route):
+    """The route of one `Parallel` with loky's workers, which start at the first call and inherit nothing."""
+
+    def __init__(self, *_: type[Any]) -> None:
+        super().__init__("a joblib.Parallel")
+        self._mesh: Any = None
+        self._futures: weakref.WeakSet[Any] = weakref.WeakSet()  # those of the mesh
+
+    def construct(self, original: Any, backend: Any, n_jobs: int = 1, parallel: Any = None, **options: Any) -> Any:
+        """Configure both backends, and return the number of workers."""
+        count = backend.effective_n_jobs(n_jobs)
+        if count > 1:
+            with self.deciding():
+                from zmesh.util.joblib import MeshBackend
+
+                self.check_process()
+                given = backend.backend_kwargs | options
+                self.check((given.get("initializer"), given.get("initargs")))
+                threads = backend.inner_max_num_threads
+                self._mesh = MeshBackend(nesting_level=backend.nesting_level, inner_max_num_threads=threads)
+                self._mesh.configure(count, parallel, **given)
+        local_count = original(backend, min(count, _local_cpus()) if (n_jobs or 0) < 0 else n_jobs, parallel, **options)
+        return count if self._mesh else local_count
+
+    def call(self, name: str, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Submit to one of the two backends, or notify both."""
+        if self._mesh is None:
+            return original(*args, **kwargs)
+        if name == "submit":
+            return self._submit(original, *args, **kwargs)
+        if name == "retrieve_result_callback":
+            return self._mesh.retrieve_result_callback(*args) if args[0] in self._futures else original(*args)
+        if name == "abort_everything":  # the original configures another route if one is needed
+            self._mesh.abort_everything(ensure_ready=False)
+        else:
+            getattr(self._mesh, name)()
+        return original(*args, **kwargs)
+
+    def _submit(self, original: Any, batch: Any, callback: Any = None) -> Any:
+        if not self.reason:
+            with self.deciding():
+                self.check(batch.items)
+        if self.reason:
+            return original(batch, callback)
+        report.calls[0] += len(batch)
+        self._futures.add(future := self._mesh.submit(batch))
+        if callback is not None:
+            future.add_done_callback(callback)
+        return future

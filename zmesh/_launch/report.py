@@ -1,0 +1,74 @@
+"""The state of a launched process: its connection, which it makes on first use, and where its calls have gone."""
+
+import contextlib
+import functools
+import os
+import sys
+import weakref
+from contextvars import ContextVar
+from typing import Any
+
+_PID = os.getpid()
+
+is_local = ContextVar("is_local", default=False)  # within work that has been found to need this machine
+calls: list[int] = [0]
+local_pools: dict[str, None] = {}  # a sentence about each
+of_pools: "weakref.WeakSet[Any]" = weakref.WeakSet()  # the locks of the pools' own queues
+
+
+def is_launched() -> bool:
+    """Return whether this process's pools may use the mesh. Those of a pool's worker or of a `Process` may not."""
+    process = sys.modules.get("multiprocessing.process")
+    is_spawned = (
+        "--multiprocessing-fork" in sys.orig_argv or "joblib.externals.loky.backend.popen_loky_posix" in sys.orig_argv
+    )
+    return os.getpid() == _PID and not (is_spawned or is_local.get()) and not (process and process.parent_process())
+
+
+@functools.cache
+def mesh_problem() -> str:
+    """Connect, and return why there is no mesh, or ""."""
+    from zmesh._api.connection import init, is_initialized
+    from zmesh.exceptions import NotRunningError
+
+    try:
+        if not is_initialized():
+            init("auto", ignore_reinit_error=True)
+    except NotRunningError as error:
+        return str(error) if os.environ.get("ZMESH_NODE") else "no mesh is running: use `zmesh up`, or set ZMESH_NODE"
+    return ""
+
+
+def mesh_cpus() -> int:
+    """Return the number of CPUs in the mesh, or 0 if this process uses none."""
+    if not is_launched() or mesh_problem():
+        return 0
+    from zmesh.util.multiprocessing import cpu_count
+
+    return cpu_count()
+
+
+def locks() -> list[Any]:
+    """Return the program's locks, also those in queues and values, and its proxies of standard managers."""
+    modules = [sys.modules.get(f"{package}.util") for package in ("multiprocessing", "multiprocess")]
+    found = [value for module in modules if module for value in list(module._afterfork_registry.values())]
+    of_tqdm = getattr(getattr(sys.modules.get("tqdm.std"), "TqdmDefaultWriteLock", None), "mp_lock", None)
+    kinds = [value for value in found if type(value).__module__.endswith((".synchronize", ".managers"))]
+    return [value for value in kinds if value is not of_tqdm and value not in of_pools]
+
+
+def note_local(pool: str, reason: str) -> None:
+    """Record that a pool has stayed local."""
+    local_pools[f"{pool} stayed local, because {reason}"] = None
+
+
+def print_line(is_command: bool) -> None:
+    """Print the summary. The command's subprocesses are silent unless they have used a pool."""
+    if not is_launched() or not (is_command or calls[0] or local_pools):
+        return
+    hosts = len(getattr(sys.modules.get("zmesh._parallel.worker_proxy"), "used_hosts", ())) if calls[0] else 0
+    parts = [f"{calls[0]:,} call{'s' * (calls[0] != 1)} went to {hosts} host{'s' * (hosts != 1)}", *local_pools]
+    if not (calls[0] or local_pools):
+        parts.append("this process used no pool that zmesh knows")
+    with contextlib.suppress(OSError):
+        os.write(2, f"zmesh: {' '.join('; '.join(parts).split())}\n".encode(errors="backslashreplace"))
