@@ -139,9 +139,11 @@ PROGRAMS = {
     ),
 }
 LARGE_BYTES = 10**9
+MAKE_LARGE = f"with open('large', 'wb') as file: [file.write(os.urandom(10**7)) for _ in range({LARGE_BYTES // 10**7})]"
+NOTHING = "print(zmesh.get(zmesh.remote(lambda: 0).remote()))"
 LARGE = {
     "Reading": Program(
-        f"with open('large', 'wb') as file: [file.write(os.urandom(10**7)) for _ in range({LARGE_BYTES} // 10**7)]",
+        MAKE_LARGE,
         """
         def read():
             with open("large", "rb") as file:
@@ -160,7 +162,8 @@ LARGE = {
         """,
         "wc -c large",
     ),
-    "Neither": Program("", "print(zmesh.get(zmesh.remote(lambda: 0).remote()))"),
+    "A local copy, without zmesh": Program(MAKE_LARGE, NOTHING, command="cp large copy; python main.py"),
+    "Neither": Program("", NOTHING),
 }
 
 
