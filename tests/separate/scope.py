@@ -164,6 +164,8 @@ EXPECTED_FAILURES = {
         "tests/mesh/integrations/test_joblib_upstream.py::test_dispatch_multiprocessing[zmesh]",
         "tests/mesh/integrations/test_joblib_upstream.py::test_initializer_context[parallel_config-zmesh-2]",
         "tests/mesh/integrations/test_joblib_upstream.py::test_initializer_parallel[zmesh-2]",
+        "tests/mesh/util/test_executor_upstream.py::TestFailingInitializerMixin::test_initializer",
+        "tests/mesh/util/test_executor_upstream.py::TestProcessPoolExecutorTest::test_saturation",
     ),
     "a custom file system refers to a directory that only the program's host has": (
         "tests/data/test_failed_writes.py::test_overwrite_works_on_a_custom_filesystem",

@@ -59,13 +59,7 @@ TIMED_OUTPUT = {
 }
 # {how the name of a program begins: the differences that it must have}
 DIFFERENCES = {
-    "docs/guides/caching.md": ["exit status 1 instead of 0"],  # memo= refuses a folder that the hosts do not share
-    "case_portfolio": ["exit status 1 instead of 0"],  # likewise, as its page says
-    # Optuna's tasks share a file. The guide says that several hosts need a database instead.
-    "docs/guides/integrations.md": ["- 80 trials", "+ 0 trials", "study.log differs"],
-    # Without --return, the files that shell jobs write stay on their hosts.
-    "zmesh map -k --pipe --header : -N2": ["part1.csv is missing", "part2.csv is missing"],
-    "zmesh map -k --timeout 1": ["tries is missing"],
+    "docs/guides/integrations.md": ["study.log differs"],  # Optuna's journal records the times of its trials
 }
 PIPELINES = [
     re.findall(r"^\$ (.*)", block, re.MULTILINE)

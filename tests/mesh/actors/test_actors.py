@@ -861,6 +861,7 @@ def test_a_binary_file_that_an_actor_leaves_open_is_flushed(tmp_path) -> None:
         def save(self) -> None:
             sys.unclosed = open(tmp_path / "state", "wb")  # noqa: SIM115
             sys.unclosed.write(b"buffered")
+            sys.of_an_unhashable_class = type("Meta", (type,), {"__hash__": None})("Unit", (), {})()
 
     zmesh.shutdown()
     with zmesh.init("local", num_cpus=1):

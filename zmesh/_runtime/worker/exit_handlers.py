@@ -1,5 +1,6 @@
 """Performs the exit steps that a forked process skips: joining threads, running `atexit` handlers, flushing files."""
 
+import _io
 import atexit
 import contextlib
 import ctypes
@@ -104,8 +105,9 @@ def _user_threads() -> list[threading.Thread]:
 def close_files() -> None:
     """Close all files that are open for writing, outermost wrappers first. Also flush those of native code."""
     standard_streams = [sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__]
-    # Avoid isinstance, because it reads `__class__`, which makes some PyTorch objects print a warning.
-    files = [obj for obj in gc.get_objects() if issubclass(type(obj), io.IOBase) and obj not in standard_streams]
+    # Avoid isinstance, because it reads `__class__`, which makes some PyTorch objects print a warning. Avoid the
+    # abstract `io.IOBase` too, because it hashes each class, and not all can be hashed.
+    files = [obj for obj in gc.get_objects() if issubclass(type(obj), _io._IOBase) and obj not in standard_streams]
     for file in sorted(files, key=_closing_order):
         # Closing may fail for a user-defined class or on a full disk. Continue, as Python does at exit.
         with contextlib.suppress(Exception):
