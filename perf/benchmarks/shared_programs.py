@@ -9,6 +9,7 @@ bindfs passes each operation on to the host's own disk, in C and without a netwo
 import argparse
 import contextlib
 import math
+import mmap
 import statistics
 import subprocess
 import sys
@@ -234,6 +235,34 @@ def compare(setting: Setting, given: argparse.Namespace, round_trip_ms: int) -> 
     return [*rows, [f"Geometric mean, {label}", *cells, ""]] if rows else []
 
 
+def resident_free_memory() -> mmap.mmap:
+    """Free 5 GiB in pieces that are too small for a virtual machine to return to its host, until the result is closed.
+
+    Memory that it has returned costs seconds per GB at its next use, which would hide the cost of the work.
+    """
+    memory = mmap.mmap(-1, 5 << 30, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_POPULATE)
+    for offset in range(0, len(memory), 1 << 20):
+        memory.madvise(mmap.MADV_DONTNEED, offset, (1 << 20) - mmap.PAGESIZE)
+    return memory
+
+
+def large_files(setting: Setting, rounds: int) -> list[list[str]]:
+    """Return the rows for a file of 1 GB: the medians, less those of a program that does nothing."""
+    runs: dict[str, list[Run]] = {name: [] for name in LARGE}
+    for _ in range(rounds):
+        with resident_free_memory():
+            for name, program in LARGE.items():
+                runs[name].append(run(setting, OURS, program, 300))
+                print(name, runs[name][-1][:2], file=sys.stderr)
+    seconds = {name: statistics.median(one.seconds for one in found) for name, found in runs.items()}
+    cpu_s = {name: statistics.median(one.cpu_s for one in found) for name, found in runs.items()}
+    start_s, start_cpu_s = seconds.pop("Neither"), cpu_s.pop("Neither")
+    return [
+        [name, format_number(LARGE_BYTES / 1e6 / (seconds[name] - start_s)), format_number(cpu_s[name] - start_cpu_s)]
+        for name in seconds
+    ]
+
+
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -265,11 +294,7 @@ def main() -> None:
             run(setting, OURS, LARGE["Neither"], 300)
             rows += compare(setting, given, round_trip_ms)
             if not round_trip_ms and "large" in (given.programs or ["large"]):
-                runs = {name: run(setting, OURS, program, 300) for name, program in LARGE.items()}
-                start = runs.pop("Neither")
-                for name, one in runs.items():
-                    figures = LARGE_BYTES / 1e6 / (one.seconds - start.seconds), one.cpu_s - start.cpu_s
-                    costs.append([name, *map(format_number, figures)])
+                costs += large_files(setting, given.rounds)
     print(markdown(rows), markdown(costs), sep="\n\n")
 
 
