@@ -96,7 +96,7 @@ SAMPLES = {
             for page in (
                 "start/quickstart",
                 "guides/actors",
-                "guides/placement",
+                "guides/resources",
                 "guides/caching",
                 "libraries/data",
                 "libraries/serve",

@@ -42,7 +42,7 @@ GUIDES = {
     "docs/guides/actors.md": (),
     "docs/guides/memory.md": (),
     "docs/guides/script-variables.md": (),
-    "docs/guides/placement.md": (),
+    "docs/guides/resources.md": (),
     "docs/guides/runtime-env.md": (),
     "docs/guides/testing.md": ("pytest",),
     "docs/guides/integrations.md": ("dask[array]", "joblib", "optuna"),
