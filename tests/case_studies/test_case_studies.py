@@ -60,9 +60,7 @@ def test_the_program_and_the_pipeline_call_the_same_variants(two_nodes):
     assert "all counts equal those of a serial run" in run("variants")
     ours = {tuple(line.split("\t")[:3]) for line in Path("variants.tsv").read_text().splitlines()[1:]}
 
-    (script,) = re.findall(
-        r"^```sh\n(.*?)^```", (DOCS / "examples/index.md").read_text(), re.MULTILINE | re.DOTALL
-    )
+    (script,) = re.findall(r"^```sh\n(.*?)^```", (DOCS / "examples/index.md").read_text(), re.MULTILINE | re.DOTALL)
     subprocess.run(["bash", "-e", "-o", "pipefail", "-c", script], check=True, timeout=TIMEOUT_S)
     records = [line.split("\t") for line in Path("variants.vcf").read_text().splitlines() if not line.startswith("#")]
     theirs = {(position, reference, variant) for _, position, _, reference, variant, *_ in records}
