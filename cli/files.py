@@ -16,7 +16,7 @@ from zmesh._base.own_work import own_work
 from zmesh.exceptions import ActorNotFoundError, ConfigError, MeshError, NotRunningError, ObjectLostError
 
 PART_BYTES = 8 << 20
-_NAME, _NAMESPACE = "files of `zmesh put`", "zmesh"  # `zmesh down` prints this name
+_NAME, _NAMESPACE = "files of `zmesh put`", "zmesh"
 _FILE = click.argument("names", metavar="NAME...", nargs=-1, required=True)
 
 

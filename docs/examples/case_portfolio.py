@@ -1,7 +1,6 @@
 """Compute efficient frontiers with Monte Carlo value at risk, and check them against the closed-form solution.
 
-Kill the program and run it again: finished portfolios come from the cache. Needs SciPy, matplotlib and the
-`memo` extra.
+Kill the program and run it again: finished portfolios come from the cache. Needs SciPy and matplotlib.
 """
 
 import argparse

@@ -841,7 +841,7 @@ def test_a_file_stored_with_zmesh_put_is_available_until_zmesh_drop(tmp_path: Pa
     (tmp_path / "file").write_text("some\ntext\n")
     name = zmesh("put", "file", cwd=tmp_path).stdout.strip()
     assert zmesh("cat", name, name).stdout == "some\ntext\n" * 2
-    assert "files of `zmesh put`" in zmesh("status").stdout, "their owner has a descriptive name"
+    assert "the file store of `zmesh put`" in zmesh("status").stdout
     assert "File exists" in zmesh("get", name, cwd=tmp_path).stderr
     assert name in zmesh("put", "--list").stdout
     assert zmesh("get", name, "-o", "copy", cwd=tmp_path).returncode == 0

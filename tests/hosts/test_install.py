@@ -89,7 +89,7 @@ def test_the_commands_of_the_page_work(make_lab):
     (clone / "hello.py").write_text(recipes.block(PAGE, "python", "where"))
     (clone / "compress.py").write_text(recipes.block(PAGE, "python", "compress"))
     (clone / "scans").mkdir()
-    (clone / "scans/a.tif").write_bytes(bytes(20 << 20))  # too large for a copy
+    (clone / "scans/a.tif").write_bytes(bytes(20 << 20))  # too large for a snapshot
     (clone / "zmesh.service").write_text(recipes.block(PAGE, "ini", "ExecStart"))
     for host in lab.names:
         lab.command(host, "systemctl", Path(__file__).with_name("systemctl.py").read_text())
@@ -101,10 +101,9 @@ def test_the_commands_of_the_page_work(make_lab):
     for block in blocks:
         script = "\n".join(re.findall(r"^\w*\$ (.*)", block, re.MULTILINE))
         script = script.replace("zmesh key import", "export XDG_CONFIG_HOME=/tmp/colleague; zmesh key import")
-        output = lab.run(script.replace("ZMESH_SHARE", f"ZMESH_NODE={address} ZMESH_SHARE"))
-        if "ZMESH_SHARE" in script:
+        output = lab.run(script.replace("python compress", f"ZMESH_NODE={address} python compress"))
+        if "compress.py" in script:
             assert (clone / "scans/a.tif.gz").exists()
-            (clone / "scans/a.tif").unlink()  # or a job would warn that it is not sent
         for line in block.splitlines():
             assert re.match(r"\w*\$ |\.\.\.|a: ", line) or line in output.splitlines(), output
         if "--install" in script:

@@ -660,7 +660,7 @@ def read_json(
 
     Args:
         paths: Files or directories.
-        lines: Keep strings that look like times as strings. Either form of file is recognized without it.
+        lines: The files are in JSON Lines format, even if their first line is an array.
         encoding: See `read_csv`.
         options: `parse_options` of `pyarrow.json`; see also `read_parquet`.
     """
