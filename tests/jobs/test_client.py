@@ -51,13 +51,10 @@ def test_log_file_names_cannot_escape_the_directory_and_map_back_to_the_job_id(j
     assert {log_directory.job_of_file(name + suffix) for suffix in ("@0", "@0-streams", "-x_1-files")} == {job_id}
 
 
-@pytest.mark.expects_warnings("files.rayignore")
-def test_a_rayignore_applies_if_the_job_is_too_large_without_it(tmp_path, monkeypatch):
+def test_a_rayignore_applies_to_the_package_of_a_job(tmp_path):
     (tmp_path / ".rayignore").write_text("data")
     (tmp_path / "data").write_bytes(os.urandom(5000))
-    assert len(client._pack(str(tmp_path), (), {}, as_ray=False)) > 5000
-    monkeypatch.setattr(client, "PACKAGE_BYTES_MAX", 1000)
-    assert len(client._pack(str(tmp_path), (), {}, as_ray=False)) < 1000
+    assert len(client._pack(str(tmp_path), (), {})) < 1000
 
 
 def test_monitoring_redacts_passwords_wherever_the_output_is_truncated():

@@ -102,25 +102,8 @@ def test_a_rayignore_adds_to_the_gitignore(tmp_path):
     assert packed(tmp_path) == {"c"}
 
 
-@pytest.mark.expects_warnings("files.rayignore")
-def test_without_rays_semantics_a_rayignore_applies_only_if_the_files_do_not_fit(tmp_path, monkeypatch, caplog):
-    def listed(*, as_ray):
-        files = archives.files_of(str(tmp_path), module=False, as_ray=as_ray)
-        return {file.name for file in files if not file.name.endswith("ignore")}
-
-    make(tmp_path, {"main.py": "", "d/.rayignore": "data"})
-    assert (listed(as_ray=False), caplog.text) == ({"main.py"}, "")
-    make(tmp_path, {"d/data": "x" * 100})
-    assert (listed(as_ray=True), caplog.text) == ({"main.py"}, "")
-    assert listed(as_ray=False) == listed(as_ray=False) == {"main.py", "d/data"}
-    assert ["'d/data', are sent to workers" in message for message in caplog.messages] == [True]
-    monkeypatch.setattr(archives, "PACKAGE_BYTES_MAX", 50)
-    assert listed(as_ray=False) == {"main.py"}
-
-
 @pytest.mark.parametrize("ray_semantics", [False, True])
-@pytest.mark.expects_warnings("files.rayignore")
-def test_tasks_read_files_that_a_rayignore_lists_unless_the_program_has_rays_semantics(tmp_path, ray_semantics):
+def test_tasks_lack_the_files_that_a_rayignore_lists(tmp_path, ray_semantics):
     make(tmp_path, {"data": "", ".rayignore": "data"})
     with zmesh.init("local", num_cpus=1, runtime_env={"working_dir": tmp_path}, ray_semantics=ray_semantics):
-        assert zmesh.get(zmesh.remote(os.path.exists).remote("data")) is not ray_semantics
+        assert not zmesh.get(zmesh.remote(os.path.exists).remote("data"))

@@ -103,7 +103,7 @@ class Jobs:
         if takes_directories and excludes:
             raise ConfigError("excludes needs a working_dir. List what this job must not take in .zmeshignore")
         packed_dir = None if takes_directories else working_dir
-        package = _pack(packed_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
+        package = _pack(packed_dir, excludes, runtime_env or {})
         job_id = check_id(job_id) if job_id else new_id()
         own_node = internal.node_info().id
         versions = cluster.python_versions()
@@ -300,20 +300,18 @@ class Jobs:
         return list(cluster.python_versions())
 
 
-def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any], *, as_ray: bool) -> bytes:
-    """Return the package of a job, or b"" if it has no files. See `archives.files_of` for `as_ray`."""
-    files = job_environment.module_files(runtime_env, as_ray=as_ray)
+def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any]) -> bytes:
+    """Return the package of a job, or b"" if it has no files."""
+    files = job_environment.module_files(runtime_env)
     if working_dir is not None:
         if not os.path.isdir(working_dir):
             raise ConfigError(f"the working_dir of a job must be a directory; got {working_dir}")
-        files += archives.files_of(os.path.abspath(working_dir), module=False, excludes=excludes, as_ray=as_ray)
+        files += archives.files_of(os.path.abspath(working_dir), module=False, excludes=excludes)
     elif not files:
         return b""
     _, package = archives.pack(files)
     if len(package) <= PACKAGE_BYTES_MAX:
         return package
-    if not as_ray:  # it may fit without the files that a `.rayignore` lists
-        return _pack(working_dir, excludes, runtime_env, as_ray=True)
     what = "py_modules" if working_dir is None else f"working_dir {working_dir}"
     raise ConfigError(
         f"{what} is too large for a job: {len(package):,} bytes when packed, and the limit is {PACKAGE_BYTES_MAX:,}"

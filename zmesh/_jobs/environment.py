@@ -42,12 +42,12 @@ def submitted_variables(given: Mapping[str, str]) -> dict[str, str]:
     return submitted
 
 
-def module_files(runtime_env: Mapping[str, Any], *, as_ray: bool) -> list[archives.File]:
+def module_files(runtime_env: Mapping[str, Any]) -> list[archives.File]:
     """Return the files of `py_modules`, named as in the package."""
     return [
         file._replace(name=f"{MODULES}/{file.name}")
         for path in runtime_env.get("py_modules", ())
-        for file in archives.files_of(path, module=True, excludes=runtime_env.get("excludes", ()), as_ray=as_ray)
+        for file in archives.files_of(path, module=True, excludes=runtime_env.get("excludes", ()))
     ]
 
 

@@ -1,17 +1,14 @@
 """Packs files into the zip archives that runtime environments are distributed in. Equal files give equal archives."""
 
-import contextlib
-import functools
 import io
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from zmesh._base import record_locks
 from zmesh._base.digest import blake2b
-from zmesh._base.log import warn
-from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE, Exclusions
+from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import is_text
 from zmesh.exceptions import ConfigError
 
@@ -32,25 +29,20 @@ class File(NamedTuple):
     mode: int
 
 
-def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: bool = True) -> list[File]:
+def files_of(path: str, *, module: bool, excludes: Sequence[str] = ()) -> list[File]:
     """List the files to pack for a directory or file, sorted by name, without ignored files.
 
     Args:
         path: The directory or file.
         module: Whether tasks will import it, in which case names in the archive start with its base name.
         excludes: Patterns of further files to leave out of a directory.
-        as_ray: Whether `.rayignore` files always apply. Otherwise they apply only if the package needs them to fit.
 
     Raises:
         ConfigError: `path` cannot be read or is too large.
     """
     prefix = os.path.basename(path) if module else ""
-    search = functools.partial(walk, path, prefix, ALWAYS_IGNORED, excludes)
     try:
-        if os.path.isdir(path):
-            files = sorted((not as_ray and _despite_rayignore(search)) or search(None))
-        else:
-            files = [file_at(prefix, path)]
+        files = sorted(_walk(path, prefix, excludes)) if os.path.isdir(path) else [file_at(prefix, path)]
     except OSError as error:
         raise ConfigError(f"runtime_env: cannot read {path}: {error}") from None
     total = sum(file.nbytes for file in files)
@@ -62,31 +54,6 @@ def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: b
             f"{PACKAGE_BYTES_MAX:,} bytes; the largest are {names}. Exclude files that tasks do not need in "
             f"{path}/{IGNORE_FILES[0]}"
         )
-    return files
-
-
-def _despite_rayignore(search: Callable[[list[str] | None], Iterator[File]]) -> list[File]:
-    """List files without applying `.rayignore`, and warn if that adds any. Return [] if they cannot all be sent."""
-    files: list[File] = []
-    rayignores: list[str] = []
-    nbytes = 0
-    try:
-        for file in search(rayignores):
-            files.append(file)
-            nbytes += file.nbytes
-            if nbytes > PACKAGE_BYTES_MAX or (rayignores and not is_readable(file)):
-                return []
-    except (OSError, ConfigError):
-        return []
-    if rayignores:
-        with contextlib.suppress(OSError, ConfigError):
-            if added := {file.name for file in files} - {file.name for file in search(None)}:
-                warn(
-                    "files.rayignore",
-                    f"{rayignores[0]} applies only with Ray's semantics, so files that it lists, such as "
-                    f"{min(added)!r}, are sent to workers. To exclude them, list them in {IGNORE_FILES[0]}",
-                    key=rayignores[0],
-                )
     return files
 
 
@@ -102,12 +69,12 @@ def file_at(name: str, path: str, status: os.stat_result | None = None) -> File:
 
 
 class _Filter:
-    """Decides which names `walk` keeps."""
+    """Decides which names `_walk` keeps."""
 
-    def __init__(self, root: str, ignored: Iterable[str], excludes: Sequence[str], *, rayignore: bool) -> None:
+    def __init__(self, root: str, excludes: Sequence[str]) -> None:
         self._root, self.real_root = root, os.path.realpath(root)
-        self._rules = Exclusions(root, ignored, excludes, rayignore=rayignore)
-        self._own_rules = Exclusions(root, forced=excludes, rayignore=rayignore)
+        self._rules = Exclusions(root, ALWAYS_IGNORED, excludes)
+        self._own_rules = Exclusions(root, forced=excludes)
 
     def is_kept(self, name: str, *, is_directory: bool, is_linked: bool) -> bool:
         is_repository = is_directory and os.path.basename(name) == ".git"  # as in git, `!*/` does not bring it back
@@ -120,18 +87,9 @@ class _Filter:
         return target.split(os.sep)[0] in (os.curdir, os.pardir) or not self._own_rules.excludes(target)
 
 
-def walk(
-    root: str,
-    prefix: str,
-    ignored: Iterable[str],
-    excludes: Sequence[str],
-    rayignores: list[str] | None,
-) -> Iterator[File]:
-    """Yield the files that neither an ignore file nor a pattern in `ignored` or `excludes` excludes.
-
-    If `rayignores` is a list, `.rayignore` files do not apply, and their paths are appended to it.
-    """
-    rules = _Filter(root, ignored, excludes, rayignore=rayignores is None)
+def _walk(root: str, prefix: str, excludes: Sequence[str]) -> Iterator[File]:
+    """Yield the files that neither an ignore file nor a pattern excludes."""
+    rules = _Filter(root, excludes)
     is_kept, real_root = rules.is_kept, rules.real_root
     seen = {}  # {real path of a directory: True}, because links may form cycles
     for here, directories, names in os.walk(root, followlinks=True, onerror=_raise):
@@ -142,8 +100,6 @@ def walk(
             directories.clear()
             continue
         seen[real] = True
-        if rayignores is not None and RAYIGNORE in names:
-            rayignores.append(os.path.join(here, RAYIGNORE))
         is_linked = real != os.path.normpath(os.path.join(real_root, inside))
         folder, packed_folder = os.path.join(here, ""), os.path.join(prefix, inside)
         directories[:] = [

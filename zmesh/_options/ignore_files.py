@@ -43,8 +43,7 @@ class Exclusions:
         root: The root of the tree. Ignore files above it have no effect.
         defaults: Patterns that apply before those of any file.
         forced: Patterns whose exclusions no file can undo.
-        rayignore: Whether `.rayignore` files apply.
-        gitignore: Whether `.gitignore` files do.
+        gitignore: Whether `.gitignore` and `.rayignore` files apply.
         ignore_case: Whether patterns match names in any case.
 
     Attributes:
@@ -60,13 +59,12 @@ class Exclusions:
         defaults: Iterable[str] = (),
         forced: Iterable[str] = (),
         *,
-        rayignore: bool = True,
         gitignore: bool = True,
         ignore_case: bool = False,
     ) -> None:
         self.links: dict[str, str] = {}
         self._root = root
-        self._rayignore = rayignore
+        self._rayignore = gitignore
         self._files = IGNORE_FILES if gitignore else IGNORE_FILES[:1]
         self._ignore_case = ignore_case
         try:

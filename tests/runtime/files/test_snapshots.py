@@ -25,7 +25,7 @@ def grow(folder, draw, depth):
 
 
 def take(tmp_path, project):
-    snapshotter = snapshots.Snapshotter(settings.describe([], [str(project)]), as_ray=False)
+    snapshotter = snapshots.Snapshotter(settings.describe([], [str(project)]))
     data = snapshots.pack(*snapshotter.select(str(project), [str(project)]))
     top = Cache(str(tmp_path / "cache")).get("files-1", lambda path: snapshots.unpack(data, path))
     return snapshotter, top, snapshots.read_layout(top)

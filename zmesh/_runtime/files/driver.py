@@ -11,7 +11,6 @@ from zmesh._options import archives
 from zmesh._options.archives import File
 from zmesh._options.environments import Package
 from zmesh._runtime.files import modules
-from zmesh._runtime.program import ray_mode
 from zmesh._runtime.share.settings import Share
 
 if TYPE_CHECKING:
@@ -71,7 +70,7 @@ class DriverFiles:
     def _snapshotter(self) -> "Snapshotter":
         from zmesh._runtime.files.snapshots import Snapshotter
 
-        return Snapshotter(self._share or Share({}, {}, ()), as_ray=ray_mode.has_semantics())
+        return Snapshotter(self._share or Share({}, {}, ()))
 
 
 def _changed_ns(path: str) -> int:

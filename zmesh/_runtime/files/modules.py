@@ -140,8 +140,7 @@ class Selection:
         top = next((top for top in tops if is_below(path, top)), "")
         key = top or base, bool(top) or path not in self._imported
         if key not in self._rules:
-            forced, rayignore = (self._excludes, ray_mode.has_semantics()) if key[1] else ((), False)
-            self._rules[key] = Exclusions(key[0], (), forced, rayignore=rayignore, gitignore=key[1])
+            self._rules[key] = Exclusions(key[0], (), self._excludes if key[1] else (), gitignore=key[1])
         try:
             return self._rules[key].excludes(os.path.relpath(path, key[0]))
         except (OSError, ConfigError):

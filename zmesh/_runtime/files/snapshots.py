@@ -66,8 +66,8 @@ class _Part:
 class Snapshotter:
     """Takes the snapshots of one program, on its machine."""
 
-    def __init__(self, share: Share, *, as_ray: bool) -> None:
-        self._share, self._as_ray = share, as_ray
+    def __init__(self, share: Share) -> None:
+        self._share = share
         self._hidden = {root: rules_of(root, share.named) for root in share.roots}
 
     def select(self, cwd: str, roots: Sequence[str]) -> tuple[list[File], Layout]:
@@ -117,7 +117,7 @@ class Snapshotter:
             layout.omitted[root] = True, TOO_LARGE
             return
         layout.directories.append(root)
-        ignored = Exclusions(root, _IGNORED, rayignore=self._as_ray)
+        ignored = Exclusions(root, _IGNORED)
         for top in paths:
             part, pending = _Part(top), [top]
             while pending and part.share_of_limits <= 1:

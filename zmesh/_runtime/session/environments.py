@@ -166,7 +166,7 @@ class Environments:
         share = None if has_working_dir else self.share
         paths = [*uv_projects.settings(lock_path), *paths_to_send(local_names, share)]
         with _packing:
-            files = [file for path in paths for file in archives.files_of(path, module=True, as_ray=False)]
+            files = [file for path in paths for file in archives.files_of(path, module=True)]
             return {"pip": requirements, "uv_project": self._packed(lock_path, files)}
 
     def _package(self, path: Any, excludes: Sequence[str], *, module: bool) -> "Package":
@@ -176,7 +176,7 @@ class Environments:
         if isinstance(path, envs.Package):
             return path
         with _packing:
-            files = archives.files_of(path, module=module, excludes=excludes, as_ray=ray_mode.has_semantics())
+            files = archives.files_of(path, module=module, excludes=excludes)
             return self._packed((path, module), files)
 
     def task_context(self) -> Any:

@@ -254,7 +254,7 @@ def rules_of(top: str, named: Sequence[str]) -> "Exclusions":
         inside = [literal_pattern(path[1:]) for path in named if is_below(path, top)]
         defaults += [f"{literal_pattern(top[1:])}/**/{name}" for name in SECRETS]
         defaults += [f"!{pattern}{end}" for pattern in inside for end in ("", "/**")]
-    return Exclusions(os.sep, defaults, rayignore=False, gitignore=False, ignore_case=_ignores_case(top))
+    return Exclusions(os.sep, defaults, gitignore=False, ignore_case=_ignores_case(top))
 
 
 def _ignores_case(path: str) -> bool:
