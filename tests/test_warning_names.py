@@ -13,8 +13,8 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 RECORD = Path(__file__).with_name("warning_names.txt")  # remove a name only together with its warning; never rename one
 ROUTE = ROOT / "zmesh/_base/log.py"
-# Names that come from another process. File readers return theirs with their results.
-FORWARDED = ("effect.name", "message.name", "reader_warning")
+# Names that come from another process.
+FORWARDED = ("effect.name", "message.name")
 
 
 def examine(source):
@@ -46,9 +46,7 @@ def modules():
 
 
 def all_names():
-    of_data = "".join(path.read_text() for path in (ROOT / "zmesh/data").rglob("*.py"))
-    of_readers = re.findall(r'(?:\(\s*|else )"(data\.[a-z0-9_]+)",', of_data)
-    return {*of_readers, *(name for names, _ in modules().values() for name in names)}
+    return {name for names, _ in modules().values() for name in names}
 
 
 def test_every_warning_takes_the_route_with_a_literal_name():

@@ -249,7 +249,7 @@ class Tuner:
         return StudyConfig(
             searcher=searcher,
             scheduler=scheduler,
-            stopper=self._stopper(metric, mode),
+            stopper=self._stopper(),
             limits=flat(run.stop) if isinstance(run.stop, dict) else {},
             metric=metric,
             mode=mode,
@@ -286,7 +286,7 @@ class Tuner:
                     f"got domains for {', '.join(unknown)}"
                 )
 
-    def _stopper(self, metric: str | None, mode: str | None) -> Stopper | None:
+    def _stopper(self) -> Stopper | None:
         stop = self._run.stop
         if isinstance(stop, dict):
             for key, value in flat(stop).items():

@@ -25,11 +25,6 @@ class Filter:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(upgrade_filter(state))
 
-    @property
-    def standardized(self) -> int:
-        """The number of features that are standardized."""
-        return self._is_on * (len(self._mean) if self._divisors is None else int((self._divisors == 0).sum()))
-
     def __call__(self, observations: Array) -> Array:
         """Normalize observations of shape (n, size)."""
         if not self._is_on:
