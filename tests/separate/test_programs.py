@@ -60,6 +60,7 @@ TIMED_OUTPUT = {
 # {how the name of a program begins: the differences that it must have}
 DIFFERENCES = {
     "docs/guides/integrations.md": ["study.log differs"],  # Optuna's journal records the times of its trials
+    "case_portfolio": ["portfolio-cache/.zmesh-memo differs"],  # a cache folder has a random ID
 }
 PIPELINES = [
     re.findall(r"^\$ (.*)", block, re.MULTILINE)
