@@ -35,6 +35,7 @@ class AsyncResult(standard.AsyncResult[Any]):
         joined: Combines the results of the chunks into the final result.
         callback: Called with the result before `get` returns it.
         error_callback: Called with the exception before `get` raises it.
+        calling_back: Held during a callback. The standard library calls those of a pool one at a time.
     """
 
     def __init__(
@@ -43,8 +44,9 @@ class AsyncResult(standard.AsyncResult[Any]):
         joined: Callable[[list[Any]], Any],
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
+        calling_back: "threading.RLock",
     ) -> None:
-        self._joined = joined
+        self._joined, self._calling_back = joined, calling_back
         self._callbacks = callback, error_callback
         self._futures = futures
         self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
@@ -77,9 +79,11 @@ class AsyncResult(standard.AsyncResult[Any]):
         self._futures = []
         try:
             if self._error is not None and error_callback is not None:
-                error_callback(self._error)
+                with self._calling_back:
+                    error_callback(self._error)
             elif self._error is None and callback is not None:
-                callback(self._value)
+                with self._calling_back:
+                    callback(self._value)
         finally:
             self._done.set()
 
@@ -244,6 +248,7 @@ class Pool(SentAsStub, standard.Pool):
         self._executor._initial.record()
         self._executor._exits.delays_exit = False  # the standard library terminates a Pool at exit
         self._feeders: list[_Feeder] = []
+        self._calling_back = threading.RLock()
         self._state = standard.RUN
 
     # Libraries find the number of workers under these names. A program may assign them, and a subclass replace them.
@@ -291,7 +296,7 @@ class Pool(SentAsStub, standard.Pool):
         if internal.has_ray_semantics():  # Ray pickles the arguments now, and the standard library later
             args, kwds = api.get(api.put((tuple(args), kwds)))
         future = self._executor.submit(func, *args, **(kwds or {}))
-        return AsyncResult([future], lambda values: values[0], callback, error_callback)
+        return AsyncResult([future], lambda values: values[0], callback, error_callback, self._calling_back)
 
     # Many calls.
 
@@ -348,7 +353,7 @@ class Pool(SentAsStub, standard.Pool):
         else:
             captured = executor._capture(partial(call_each if is_star else _each, func))
             futures = [executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
-        result = AsyncResult(futures, _chained, callback, error_callback)
+        result = AsyncResult(futures, _chained, callback, error_callback, self._calling_back)
         result._chunksize = size
         return result
 
