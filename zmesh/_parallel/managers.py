@@ -7,6 +7,7 @@ holding its handle, so they also work in a forked or spawned child, which is a p
 import itertools
 import os
 import queue
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -150,6 +151,12 @@ class DictProxy(Proxy, _bases.DictProxy):  # type: ignore[misc]
         yield from self.keys()
 
 
+if sys.version_info >= (3, 14):
+
+    class SetProxy(Proxy, _bases.SetProxy):  # type: ignore[misc]
+        """A set."""
+
+
 class ValueProxy(Proxy, _bases.ValueProxy):  # type: ignore[misc]
     """An object with the attribute `value`."""
 
@@ -247,6 +254,8 @@ class Manager:
     Namespace = _creator(_bases.Namespace, NamespaceProxy)
     list = _creator(list, ListProxy)
     dict = _creator(dict, DictProxy)
+    if sys.version_info >= (3, 14):
+        set = _creator(set, SetProxy)
 
 
 class LastingManager(Manager):
