@@ -6,7 +6,7 @@ import logging
 from typing import Any
 
 import dask
-from distributed import Client, Scheduler, Security, SpecCluster, Worker
+from distributed import Client, Nanny, Scheduler, Security, SpecCluster, Worker
 from distributed.deploy.spec import ProcessInterface
 
 from zmesh._api import cluster, internal
@@ -22,8 +22,16 @@ _CLOSING = ("closing", "closing_gracefully", "closed")
 _CONFIG: dict[str, list[str]] = {"distributed.scheduler.http.routes": [], "distributed.worker.http.routes": []}
 
 
+class _Worker(Worker):  # type: ignore[misc]  # distributed has no types
+    """Logs nothing once it is closing, because a heartbeat that is under way then logs a traceback."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        logging.getLogger("distributed.worker").addFilter(lambda _: self.status.name not in _CLOSING)
+
+
 class DaskServer:
-    """The actor of a scheduler or a worker."""
+    """The actor of a scheduler, or of a nanny, which restarts its worker process if that dies."""
 
     async def start(self, scheduler: str | None, config: dict[str, Any], options: dict[str, Any]) -> str:
         """Start a worker for the scheduler at an address, or else a scheduler. Return its address."""
@@ -33,9 +41,10 @@ class DaskServer:
         own, *peers = (node["NodeManagerAddress"] for node in await asyncio.to_thread(cluster.nodes))
         host = local_address(own, peers)
         options |= {"host": host, "port": 0, "protocol": "tls", "dashboard_address": f"{LOOPBACK}:0"}
-        self._server = await (Worker(scheduler, **options) if scheduler else Scheduler(**options))
-        # A heartbeat that is under way when the worker closes logs a traceback.
-        logging.getLogger("distributed.worker").addFilter(lambda _: self._server.status.name not in _CLOSING)
+        if scheduler:
+            self._server = await Nanny(scheduler, worker_class=_Worker, silence_logs=logging.WARNING, **options)
+        else:
+            self._server = await Scheduler(**options)
         return str(self._server.address)
 
     async def close(self) -> None:
@@ -43,7 +52,7 @@ class DaskServer:
         await self._server.close()
 
 
-class _Server(ProcessInterface):  # type: ignore[misc]  # distributed has no types
+class _Server(ProcessInterface):  # type: ignore[misc]
     """What the cluster has of a DaskServer."""
 
     def __init__(self, scheduler: str | None = None, **options: Any) -> None:
