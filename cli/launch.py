@@ -22,7 +22,9 @@ def launch(command: tuple[str, ...]) -> None:
     zmesh launch some-tool --jobs 64 input.csv
     """
     from zmesh._launch import SITE
+    from zmesh._runtime.host.processes import HASH_SEED
 
+    os.environ.setdefault("PYTHONHASHSEED", HASH_SEED)  # forked workers hash strings as their parent does
     others = without_launcher(os.environ).get("PYTHONPATH")
     os.environ.update({LAUNCH: str(os.getpid()), "PYTHONPATH": os.pathsep.join(filter(None, (SITE, others)))})
     become(command, "launch")

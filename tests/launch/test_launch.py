@@ -10,6 +10,7 @@ import textwrap
 import pytest
 
 from tests.cli.test_map import ZMESH
+from zmesh._launch import routes
 
 PRELUDE = """
 import concurrent.futures as futures, multiprocessing as mp, os, sys, threading
@@ -24,6 +25,9 @@ TOOL = {
     "__init__.py": "",
     "odd.py": "class Meta(type):\n    __hash__ = None\nodd = Meta('Odd', (), {})()",
     "settings.py": "class Limits:\n    top = 0\nFACTOR, TABLE, HANDLE = None, {'add': [0]}, None",
+    "modes.py": "import contextvars, threading\n"
+    "state, variable = threading.local(), contextvars.ContextVar('mode', default='plain')\n"
+    "def current(_):\n    return getattr(state, 'mode', 'plain'), variable.get()",
     "work.py": "from tool import settings\n"
     "def work(x):\n    return x * settings.FACTOR + settings.TABLE['add'][0] + settings.Limits.top\n"
     "def is_open(_):\n    return settings.HANDLE is not None",
@@ -79,6 +83,77 @@ IN_THE_MESH = {  # {name: (the number of calls, the program)}
                 print(list(executor.map(work.work, range(2))))
         """,
     ),
+    "thread-local settings": (
+        2,
+        """
+        from tool import modes
+        modes.state.mode = "strict"
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.map(modes.current, range(2)))
+        """,
+    ),
+    "settings of scikit-learn, NumPy and decimal": (
+        1,
+        """
+        import decimal, numpy, sklearn
+        def settings():
+            return sklearn.get_config()["transform_output"], numpy.geterr(), decimal.getcontext().prec
+        sklearn.set_config(transform_output="pandas")
+        numpy.seterr(all="raise")
+        decimal.getcontext().prec = 50
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(settings))
+        """,
+    ),
+    "seeded generators": (
+        1,
+        """
+        import numpy, torch
+        def draw():
+            return numpy.random.rand(), torch.rand(1).item()
+        numpy.random.seed(1)
+        torch.manual_seed(2)
+        with mp.get_context("fork").Pool(2) as pool:
+            print(draw(), pool.apply(draw), draw())
+        """,
+    ),
+    "hashes of strings": (
+        1,
+        """
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(hash, ["key"]) == hash("key"))
+        """,
+    ),
+    "callbacks": (
+        12,
+        """
+        import time
+        total = 0
+        def add(value):
+            global total
+            before = total
+            time.sleep(0.1)
+            total = before + value
+        if __name__ == "__main__":
+            with Pool(3) as pool:
+                for result in [pool.apply_async(square, [x], callback=add) for x in range(12)]:
+                    result.wait()
+            print(total)
+        """,
+    ),
+    "idle workers": (
+        3,
+        """
+        import signal, time
+        def start():
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"the program's handler"))
+        for x in range(3):
+            with mp.get_context("fork").Pool(2, start) as pool:
+                print(pool.apply(square, [x]))
+                time.sleep(0.5)
+        """,
+    ),
     "manager": (
         2,
         """
@@ -89,7 +164,11 @@ IN_THE_MESH = {  # {name: (the number of calls, the program)}
                 process = mp.Process(target=seen.append, args=[3])
                 process.start()
                 process.join()
-                print(sorted(seen))
+                print(sorted(seen), [name for name in ("set", "dict", "Value") if hasattr(manager, name)])
+                if sys.version_info >= (3, 14):
+                    unique = manager.set([1])
+                    unique |= {2}
+                    print(sorted(unique), unique - {1})
         """,
     ),
     "joblib and tqdm": (
@@ -149,6 +228,51 @@ LOCAL = {  # {a part of the reason: the program, which runs with `fork`}
             pool.apply(theirs.send, [1])
         print(ours.recv())
         """,
+    "tool.modes.variable": """
+        from tool import modes
+        modes.variable.set("strict")
+        with Pool(2) as pool:
+            print(pool.map(modes.current, [0]))
+        """,
+    "`large` has changed": """
+        import numpy
+        large = numpy.ones(3_000_000)
+        def last(_):
+            return large[-1]
+        with Pool(2) as pool:
+            print(pool.map(last, [0]))
+            large[-1] = 0
+            print(pool.map(last, [0]))
+        """,
+    "initializer has a queue": """
+        def serve(jobs, results):
+            while True:
+                results.put(square(jobs.get()))
+        with mp.Manager() as manager:
+            jobs, results = manager.Queue(), manager.Queue()
+            with Pool(2, serve, [jobs, results]):
+                jobs.put(3)
+                print(results.get(timeout=10))
+        """,
+    "`journal.file`": """
+        with open("journal.py", "w") as source:
+            source.write("file = open('log', 'w', 1)\\ndef note(text): print(text, file=file)")
+        import journal
+        journal.note("first")
+        with Pool(2) as pool:
+            pool.apply(journal.note, ["second"])
+        print(open("log").read())
+        """,
+    "`journal.log`": """
+        with open("journal.py", "w") as source:
+            source.write("import logging\\nlog = logging.getLogger('journal')\\n")
+            source.write("log.addHandler(logging.FileHandler('log', 'w'))\\ndef note(text): log.error(text)")
+        import journal
+        journal.note("first")
+        with Pool(2) as pool:
+            pool.apply(journal.note, ["second"])
+        print(open("log").read())
+        """,
     "its own way": """
         import multiprocessing.pool
         class Own(mp.pool.Pool):
@@ -201,7 +325,7 @@ def cases(names, quick):
 @pytest.mark.parametrize("name", cases(IN_THE_MESH, ("pools", "installed globals", "joblib and tqdm")))
 def test_calls_run_in_the_mesh(run, name):
     calls, program = IN_THE_MESH[name]
-    assert last_line_of(run, program) == f"zmesh: {calls} calls went to 1 host"
+    assert last_line_of(run, program) == f"zmesh: {calls} call{'s' * (calls != 1)} went to 1 host"
 
 
 @pytest.mark.parametrize("reason", cases(LOCAL, ("shared memory", "cannot travel", "`rate` has changed")))
@@ -209,6 +333,72 @@ def test_a_pool_that_needs_this_machine_stays_here(run, reason):
     line = last_line_of(run, "mp.set_start_method('fork')\n" + textwrap.dedent(LOCAL[reason]))
     assert "stayed local, because" in line
     assert reason in line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["__main__", "noise"])
+def test_spawned_workers_keep_their_own_generators(run, tmp_path, source):
+    code = "import random\ngenerator = random.Random()\ndef draw(_):\n    return generator.random()\n"
+    (tmp_path / "noise.py").write_text(code)
+    program = """
+        if __name__ == "__main__":
+            with mp.get_context("spawn").Pool(2, maxtasksperchild=1) as pool:
+                print(len(set(pool.map(draw, range(3), 1))))
+        """
+    line = last_line_of(run, (code if source == "__main__" else "from noise import draw") + textwrap.dedent(program))
+    assert "its own random generator" in line
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_a_process_counts_as_many_cpus_as_its_parent(run, method):
+    program = f"""
+        AT_IMPORT = mp.cpu_count()
+        def show():
+            print(AT_IMPORT, mp.cpu_count())
+        if __name__ == "__main__":
+            mp.get_context("{method}").Process(target=show).start()
+        """
+    assert run(program, ZMESH, "launch").stdout == "3 3\n"
+
+
+@pytest.mark.slow
+def test_a_large_global_is_not_compared_for_each_call(run):
+    program = """
+        import time
+        table = dict.fromkeys(range(1_000_000), 1)
+        def look_up(key):
+            return table[key]
+        if __name__ == "__main__":
+            with ProcessPoolExecutor(2) as executor:
+                started_s = time.thread_time()
+                print(sum(executor.map(look_up, range(1000))), time.thread_time() - started_s < 5)
+        """
+    assert last_line_of(run, program) == "zmesh: 1,000 calls went to 1 host"
+
+
+@pytest.mark.slow
+def test_the_items_of_any_iterable_are_checked(run):
+    program = """
+        from multiprocessing.connection import Connection
+        if __name__ == "__main__":
+            ours, theirs = mp.Pipe()
+            with Pool(2) as pool:
+                pool.starmap(Connection.send, {theirs: 1}.items())
+                print(ours.recv())
+            with Pool(2) as pool:
+                print(list(pool.imap(bool, iter([theirs]))))
+        """
+    done = run(program, ZMESH, "launch")
+    assert (done.returncode, done.stdout) == (1, "1\n")
+    assert "Pass the items as a list" in done.stderr
+
+
+def test_a_new_file_in_tmp_is_found_with_another_temporary_directory(monkeypatch, tmp_path):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # as on macOS
+    monkeypatch.setattr(routes, "_has_other_hosts", lambda: True)
+    monkeypatch.setattr(routes.internal, "is_shared", lambda path: False)
+    with pytest.raises(routes.StaysLocal, match="each host has its own"):
+        routes.Route("a Pool").check(f"/tmp/{os.urandom(8).hex()}")
 
 
 def test_pools_fill_the_mesh_and_workers_are_unchanged(run):
@@ -265,3 +455,35 @@ def test_dask_leaves_its_threads_unless_they_share_state(run):
     line = last_line_of(run, program)
     assert "1 host; a dask graph stayed local, because its threads share the variable `seen`" in line
     assert line.endswith("`tool.settings.FACTOR`")
+
+
+@pytest.mark.slow
+def test_delayed_calls_stay_in_threads_if_they_could_notice(run):
+    program = """
+        import dask, dask.array, decimal, numpy
+        def fill(array, index):
+            array[index] = 1
+        def third():
+            return decimal.Decimal(1) / 3
+        out, seen, counts = numpy.zeros(2), [], {}
+        dask.delayed(fill)(out, 0).compute()
+        dask.delayed(fill)(dask.delayed(out), 1).compute()
+        dask.delayed(seen.append)(1).compute()
+        dask.delayed(counts, traverse=False).update(a=1).compute()
+        print(out, seen, counts)
+        with decimal.localcontext(prec=5):
+            print(dask.delayed(third)().compute())
+        with numpy.errstate(divide="raise"):
+            try:
+                (1 / dask.array.zeros(2)).compute()
+            except FloatingPointError as error:
+                print(error)
+        """
+    assert last_line_of(run, program).startswith("zmesh: 0 calls")
+    program = """
+        import dask, dask.array, numpy
+        array = dask.array.from_delayed(dask.delayed(numpy.ones)((2,)), (2,), float)
+        print((array + dask.array.from_array(numpy.ones(2))).map_blocks(square).compute())
+        print(dask.delayed(sum)([dask.delayed(square)(x) for x in range(3)]).compute())
+        """
+    assert last_line_of(run, program).endswith("calls went to 1 host")

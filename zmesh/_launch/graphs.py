@@ -1,10 +1,17 @@
 """The routes of dask's graphs, and of its LocalCluster."""
 
+import decimal
+import functools
 import os
+import sys
+import threading
 import types
+from collections import ChainMap
+from collections.abc import Iterable, Iterator, MutableMapping
 from typing import Any
 
 from dask.core import flatten
+from dask.task_spec import Alias, DataNode, Task, TaskRef
 
 from zmesh._base.user_modules import is_user_module
 from zmesh._launch import imports, report
@@ -17,7 +24,9 @@ from zmesh.util import dask as mesh_dask
 _CLUSTER_OPTIONS = {"memory_limit", "n_workers", "threads_per_worker"}
 _OF_DASK = {"cloudpickle", "dask", "numpy", "xarray"}  # their variables change as graphs are built
 _SETTINGS = (str, int, float, types.NoneType, os.PathLike, tuple, list, dict)  # unlike the entries of most caches
-_STATELESS = ("Logger", "RootLogger", "builtin_function_or_method", "ufunc")  # for the purpose of a graph
+# The names of classes that have no state, for the purpose of a graph.
+_STATELESS = ("Logger", "RootLogger", "_ArrayFunctionDispatcher", "methodcaller", "slice", "ufunc")
+_CODE = (types.FunctionType, types.ModuleType, type)
 _IGNORED_OPTIONS = {"dashboard_address", "name", "processes", "silence_logs"}
 
 
@@ -28,9 +37,14 @@ def compute(original: Any, is_threaded: bool, dsk: Any, keys: Any, **options: An
         route.check_process()
         graph, _ = mesh_dask._graphs_of(dsk, list(flatten([keys])))
         route.check(graph)
-        _check_settings({module.partition(".")[0] for module in route.modules} - _OF_DASK)
+        packages = {module.partition(".")[0] for module in route.modules}
+        if "xarray" in packages and any(map(is_user_module, route.modules)):
+            packages.add("xarray.core.options")  # its own tasks get their options when the graph is built
+        _check_settings(packages - _OF_DASK)
         if is_threaded:
             _check_isolation(list(route.definitions))
+            _check_context()
+            _check_delayed(graph.values(), graph)
     if route.reason or options.get("pool"):
         token = report.is_local.set(True)  # the scheduler may create a pool
         try:
@@ -42,10 +56,12 @@ def compute(original: Any, is_threaded: bool, dsk: Any, keys: Any, **options: An
 
 
 def _check_settings(packages: set[str]) -> None:
-    """Raise StaysLocal if the program has put data into one of these packages, which tasks would import again."""
+    """Raise StaysLocal if the program has put data into these packages or modules, which tasks would import again."""
     for module in imports.modules():
-        if module.partition(".")[0] in packages or is_user_module(module):
+        if packages & {module, module.partition(".")[0]} or is_user_module(module):
             for name, value in imports.changed_since_import(module, imports.globals_of(module)).items():
+                if isinstance(value, threading.local):  # dask's threads do not see it either
+                    continue
                 parts = imports.new_parts(module, name, value)
                 is_setting = not callable(value) if parts is None else all(isinstance(one, _SETTINGS) for one in parts)
                 if is_setting or is_user_module(module):
@@ -66,13 +82,57 @@ def _check_isolation(definitions: list[Any]) -> None:
             name: cell.cell_contents for name, cell in zip(code.co_freevars, definition.__closure__ or (), strict=True)
         }
         for name, value in used.items():
-            is_code = isinstance(value, types.FunctionType | types.ModuleType | type)
-            if not (is_code or is_immutable(value) or type(value).__name__ in _STATELESS):
+            if not _is_stateless(value):
                 raise StaysLocal(f"its threads share the variable `{name}` with the program")
-            if is_code and value not in definitions:
+            if isinstance(value, _CODE) and value not in definitions:
                 definitions.append(value)
         if names := assigned_names(code):
             raise StaysLocal(f"its threads share the variable `{min(names)}` with the program")
+
+
+def _is_stateless(value: Any) -> bool:
+    if isinstance(value, functools.partial):
+        return all(map(_is_stateless, [value.func, *value.args, *value.keywords.values()]))
+    if isinstance(value, types.MethodType | types.BuiltinMethodType):
+        return _is_stateless(value.__self__)
+    return isinstance(value, _CODE) or is_immutable(value) or type(value).__name__ in _STATELESS
+
+
+def _check_context() -> None:
+    """Raise StaysLocal if dask's threads would inherit a context variable that changes results."""
+    context, default = decimal.getcontext(), decimal.Context()
+    if (context.prec, context.rounding) != (default.prec, default.rounding):
+        raise StaysLocal("its threads inherit the context of `decimal`")
+    if "numpy" in sys.modules and "raise" in sys.modules["numpy"].geterr().values():
+        raise StaysLocal("its threads inherit NumPy's error handling")
+
+
+def _check_delayed(nodes: Iterable[Any], graph: MutableMapping[Any, Any]) -> None:
+    """Raise StaysLocal if a delayed call could modify an object of the program. The keys of chunks are tuples."""
+    for task in nodes:
+        if not isinstance(task, Task):
+            continue
+        if task.has_subgraph():
+            _check_delayed(task.args[0].values(), ChainMap(task.args[0], graph))
+            continue
+        is_of_dask = type(task.func) is types.FunctionType and task.func.__module__.partition(".")[0] in _OF_DASK
+        if isinstance(task.key, str) and not is_of_dask:
+            for value in (task.func, *_constants_in(task, graph)):
+                if not _is_stateless(value):
+                    raise StaysLocal(f"its threads share a `{type(value).__name__}` with the program")
+
+
+def _constants_in(task: Any, graph: MutableMapping[Any, Any]) -> Iterator[Any]:
+    """Yield the arguments of a task that no other task computes."""
+    for argument in (*task.args, *task.kwargs.values()):
+        if isinstance(argument, Task):  # such as a list of arguments
+            yield from _constants_in(argument, graph)
+        elif isinstance(argument, Alias | TaskRef):
+            source = graph.get(argument.target if isinstance(argument, Alias) else argument.key)
+            if isinstance(source, DataNode):
+                yield source.value
+        else:
+            yield argument.value if isinstance(argument, DataNode) else argument
 
 
 def cluster_for(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -82,6 +142,7 @@ def cluster_for(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         route.check_process()
         if args or options.keys() - _CLUSTER_OPTIONS - _IGNORED_OPTIONS or options.get("processes") is False:
             raise StaysLocal("it has options for this machine")
+        _check_settings(set())  # its spawned workers would run the script again
         cluster = mesh_dask.Cluster(**{name: options[name] for name in options.keys() & _CLUSTER_OPTIONS})
         report.local_pools["a LocalCluster ran in the mesh, whose calls are not counted"] = None
         return cluster

@@ -5,16 +5,20 @@ difference is what has changed since the import. It is found by comparing identi
 """
 
 import contextlib
+import mmap
 import operator
 import sys
+import threading
 import types
 import weakref
+import zlib
 from collections import Counter
+from contextvars import ContextVar
 from typing import Any
 
 DEPTH = 2
 ITEMS_MAX = 100  # the items of a larger container are not examined in turn
-ARRAY_BYTES_MAX = 1 << 24
+PIECE_ITEMS = 1 << 16  # of an array, for its checksum
 _ATOMS = {
     *(types.FunctionType, types.BuiltinFunctionType, types.ModuleType, types.NoneType, types.GenericAlias),
     *(str, bytes, int, float, bool, tuple, frozenset, property, classmethod, staticmethod),
@@ -40,7 +44,11 @@ def _parts_of(value: Any, module: str, depth: int) -> list[Any]:
         attributes = type.__getattribute__(value, "__dict__")
         parts = _ordinary(attributes) if attributes.get("__module__") == module else []
     elif cls.__name__ == "ndarray" and cls.__module__ == "numpy":
-        return [hash(value.tobytes())] if value.nbytes <= ARRAY_BYTES_MAX else []
+        return [_checksum(value)]
+    elif cls is ContextVar:
+        parts = [value.get(None)]
+    elif issubclass(cls, threading.local):
+        parts = _ordinary(vars(value))
     elif cls.__dictoffset__ and cls.__module__ not in _WITH_CACHES and not issubclass(cls, types.ModuleType):
         parts = []
         with contextlib.suppress(Exception):  # a proxy without a target
@@ -51,6 +59,18 @@ def _parts_of(value: Any, module: str, depth: int) -> list[Any]:
         for part in [part for part in parts if type(part) not in _ATOMS]:
             parts += _parts_of(part, module, depth - 1)
     return parts
+
+
+def _checksum(array: Any) -> int:
+    """Return a checksum of the memory that an array views. A mapped file is not read: a fork does not copy it."""
+    while hasattr(array.base, "ravel"):
+        array = array.base
+    if isinstance(array.base, mmap.mmap) or not array.flags.forc:
+        return 0
+    items, checksum = array.ravel("K"), 0
+    for start in range(0, items.size, PIECE_ITEMS):
+        checksum = zlib.crc32(items[start : start + PIECE_ITEMS].tobytes(), checksum)
+    return checksum
 
 
 def _ordinary(attributes: Any) -> list[Any]:
@@ -83,9 +103,13 @@ class Variables:
             return False
         return len(before) != len(now) or not all(map(_is_same, before, now))
 
-    def has_changed(self, name: str, value: Any) -> bool:
-        """Return whether a variable that now has this value was assigned or modified since."""
-        return name not in self.values or not _is_same(self.values[name], value) or self.is_modified(name)
+    def is_assigned(self, name: str, value: Any) -> bool:
+        """Return whether a variable that now has this value was assigned since."""
+        return name not in self.values or not _is_same(self.values[name], value)
+
+    def contents(self, name: str) -> list[Any]:
+        """Return the value of a variable, and the first objects in it."""
+        return [self.values.get(name), *self._parts.get(name, [])[: ITEMS_MAX**DEPTH]]
 
 
 def forget() -> None:
@@ -118,7 +142,7 @@ def changed_since_import(module: str, values: dict[str, Any]) -> dict[str, Any]:
         for name, value in values.items()
         if str(name)[:2] != "__"
         and (name in before.values or not issubclass(type(value), types.ModuleType))
-        and before.has_changed(name, value)
+        and (before.is_assigned(name, value) or before.is_modified(name))
     }
 
 

@@ -2,7 +2,6 @@
 
 import atexit
 import functools
-import os
 import sys
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec
@@ -19,7 +18,7 @@ def watch() -> None:
         _PATCHES[module](sys.modules[module])
     ModuleSpec.__setattr__ = _set_attribute  # type: ignore[assignment,method-assign]
     atexit.register(imports.forget)
-    atexit.register(report.print_line, os.environ.get("ZMESH_LAUNCH") == str(os.getpid()))
+    atexit.register(report.print_line, report.is_command())
 
 
 def _set_attribute(spec: ModuleSpec, name: str, value: Any) -> None:
@@ -83,7 +82,11 @@ def _patch_context(module: Any) -> None:
             managers.actor_options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node_info().id)
         return managers.Manager()
 
-    _wrap(module.BaseContext, "cpu_count", lambda original, context: report.mesh_cpus() or original(context))
+    @functools.wraps(own_count := module.BaseContext.cpu_count)
+    def cpu_count(context: Any) -> Any:
+        return (report.mesh_cpus() if report.is_launched() else report.inherited_cpus()) or own_count(context)
+
+    module.BaseContext.cpu_count = cpu_count
     _wrap(module.BaseContext, "Manager", manager)
     if module.__name__ == "multiprocess.context":  # the mesh's pools raise the standard class
         from multiprocessing import TimeoutError  # noqa: A004
@@ -98,7 +101,7 @@ def _patch_pool(module: Any) -> None:
 
 def _patch_executor(module: Any) -> None:
     killing = "kill_workers terminate_workers" * (sys.version_info >= (3, 14))
-    _route(module.ProcessPoolExecutor, "__init__", "ExecutorRoute", f"submit shutdown __exit__ {killing}")
+    _route(module.ProcessPoolExecutor, "__init__", "ExecutorRoute", f"submit map shutdown __exit__ {killing}")
 
 
 def _patch_joblib(module: Any) -> None:

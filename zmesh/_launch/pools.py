@@ -12,11 +12,15 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from zmesh._launch import report
-from zmesh._launch.routes import Fork, Route, StaysLocal
+from zmesh._launch.forks import Fork
+from zmesh._launch.routes import Route, StaysLocal
 from zmesh._parallel.executor import Executor
+from zmesh._parallel.managers import QueueProxy
 from zmesh._parallel.pool import Pool
+from zmesh.exceptions import SerializationError
 
 SAMPLE = 100  # the number of a map's items that are checked
+_SEQUENCES = {list, tuple, range}  # inputs that can be examined without consuming them
 _NONE_BYTES = 4  # the size of the pickle that tells a worker to exit
 
 
@@ -27,12 +31,15 @@ def _local_cpus() -> int:
 def _initialize_later(package: str, initializer: Callable[..., object], initargs: Iterable[Any]) -> None:
     """In a local worker that may never be needed: run the pool's initializer only when the first call arrives."""
     pickler = sys.modules[f"{package}.reduction"].ForkingPickler
-    loads, on_interrupt = pickler.loads, signal.signal(signal.SIGINT, signal.SIG_IGN)
+    loads = pickler.loads
+    on_interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    on_termination = signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def load_first(data: bytes, *args: Any, **kwargs: Any) -> Any:
         pickler.loads = loads
         if len(data) > _NONE_BYTES:
             signal.signal(signal.SIGINT, on_interrupt)
+            signal.signal(signal.SIGTERM, on_termination)
             initializer(*initargs)
         return loads(data, *args, **kwargs)
 
@@ -63,13 +70,15 @@ class _ProcessRoute(Route):
             initializer, initargs = None, ()
         self._initial = initializer, tuple(initargs)
         self.check(self._initial)
+        if QueueProxy in self.definitions:  # it may serve the queue for ever, and the pool get no call at all
+            raise StaysLocal("its initializer has a queue")
         self._fork = Fork(context.get_start_method())
 
-    def _check_call(self, call: Any) -> None:
+    def _check_call(self, call: Any, *, is_map: bool = False) -> None:
         if self._mesh is None:
             self.check_process()
         self.check(call)
-        self._fork.check(self, has_started=self._mesh is not None)
+        self._fork.check(self, has_started=self._mesh is not None, is_map=is_map)
 
     def _context(self) -> Any:
         """Return the context for the pool in the mesh."""
@@ -92,6 +101,7 @@ class PoolRoute(_ProcessRoute):
         """Start the local workers: as usual if they are needed, and otherwise at most one for each CPU."""
         package = self._base.__module__.partition(".")[0]
         self._size, self._tasks_max, self._pool = processes, maxtasksperchild, weakref.ref(pool)
+        cpus = report.mesh_cpus()  # before the workers start, so that they know it
         with self.deciding():
             self._prepare(processes, context or sys.modules[package].get_context(), initializer, initargs)
             processes = min(processes or _local_cpus(), _local_cpus())
@@ -102,7 +112,7 @@ class PoolRoute(_ProcessRoute):
                 )
         original(pool, processes, initializer, initargs, maxtasksperchild, context)
         if not self.reason:
-            pool._processes = self._size or report.mesh_cpus()  # libraries divide their work by it
+            pool._processes = self._size or cpus  # libraries divide their work by it
 
     def call(self, name: str, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Submit to one of the two pools, or end both."""
@@ -119,27 +129,34 @@ class PoolRoute(_ProcessRoute):
         return self._mesh.apply_async(*args, **kwargs)
 
     def _map(self, name: str, original: Any, /, func: Any, iterable: Any, *args: Any, **kwargs: Any) -> Any:
-        if not name.startswith("imap") and not hasattr(iterable, "__len__"):
-            iterable = list(iterable)
-        if not self._uses_mesh((func, iterable[:SAMPLE] if type(iterable) in (list, tuple) else ())):
-            return original(func, iterable, *args, **kwargs)
-        if hasattr(iterable, "__len__"):
-            report.calls[0] += len(iterable)
+        is_lazy = name.startswith("imap") and type(iterable) not in _SEQUENCES
+        items = iterable if name.startswith("imap") else list(iterable)
+        if not self._uses_mesh((func, () if is_lazy else items[:SAMPLE]), is_map=True):
+            return original(func, items, *args, **kwargs)
+        if is_lazy:
+            items = self._checked(items)
         else:
-            iterable = _counted(iterable)
-        return getattr(self._mesh, name)(func, iterable, *args, **kwargs)
+            report.calls[0] += len(items)
+        return getattr(self._mesh, name)(func, items, *args, **kwargs)
 
-    def _uses_mesh(self, call: Any) -> bool:
+    def _checked(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Count and check the items of an `imap` as they are read, when it is too late to stay local."""
+        for index, item in enumerate(items):
+            if index < SAMPLE:
+                try:
+                    with self.lock:
+                        self.check(item)
+                except StaysLocal as reason:
+                    text = f"a call cannot go to the mesh, because {reason}. Pass the items as a list to keep it local"
+                    raise SerializationError(text, "item") from None
+            report.calls[0] += 1
+            yield item
+
+    def _uses_mesh(self, call: Any, *, is_map: bool = False) -> bool:
         with self.deciding():
-            self._check_call(call)
+            self._check_call(call, is_map=is_map)
             self._mesh = self._mesh or Pool(self._size, *self._initial, self._tasks_max, self._context())
         return not self.reason
-
-
-def _counted(items: Iterable[Any]) -> Iterator[Any]:
-    for item in items:
-        report.calls[0] += 1
-        yield item
 
 
 class ExecutorRoute(_ProcessRoute):
@@ -156,25 +173,41 @@ class ExecutorRoute(_ProcessRoute):
     def call(self, name: str, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Submit to one of the two executors, or end both."""
         executor: Any = self._executor()
+        if name == "map":
+            return self._map(executor, original, *args, **kwargs)
         if name != "submit":
             try:
                 return getattr(self._mesh, name)(*args, **kwargs) if self._mesh else None
             finally:
                 original(*args, **kwargs)
-        if args and not (self.reason or executor._shutdown_thread):
-            with self.deciding():
-                self._start(executor, (args, kwargs))
-            if not self.reason:
-                is_chunk = getattr(args[0], "func", None) is sys.modules[self._base.__module__]._process_chunk
-                report.calls[0] += len(args[1]) if is_chunk else 1
-                return self._mesh.submit(*args, **kwargs)
+        if not (args and self._uses_mesh(executor, (args, kwargs))):
+            return original(*args, **kwargs)
+        is_chunk = getattr(args[0], "func", None) is sys.modules[self._base.__module__]._process_chunk
+        report.calls[0] += len(args[1]) if is_chunk else 1
+        return self._mesh.submit(*args, **kwargs)
+
+    def _map(self, executor: Any, original: Any, /, fn: Any, *iterables: Any, **options: Any) -> Any:
+        """The original calls `submit` for each item, which compares the function's globals each time."""
+        has_own_submit = getattr(executor.submit, "__func__", None) is not self._base.submit
+        count = min(map(len, iterables), default=0) if _SEQUENCES.issuperset(map(type, iterables)) else 0
+        if has_own_submit or not count or not self._uses_mesh(executor, (fn, iterables), is_map=True):
+            return original(fn, *iterables, **options)
+        report.calls[0] += count
+        return self._mesh.map(fn, *iterables, **options)
+
+    def _uses_mesh(self, executor: Any, call: Any, *, is_map: bool = False) -> bool:
+        if self.reason or executor._shutdown_thread:
+            return False
+        with self.deciding():
+            if self._mesh is None:
+                self._start(executor, call)
+            else:
+                self._check_call(call, is_map=is_map)
+        if self.reason:
             executor._max_workers = self._local_size
-        return original(*args, **kwargs)
+        return not self.reason
 
     def _start(self, executor: Any, call: Any) -> None:
-        if self._mesh is not None:
-            self._check_call(call)
-            return
         initializer, initargs = executor._initializer, executor._initargs
         self._prepare(self._size, executor._mp_context, initializer, initargs)
         self._check_call(call)

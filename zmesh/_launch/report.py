@@ -9,6 +9,10 @@ from contextvars import ContextVar
 from typing import Any
 
 _PID = os.getpid()
+_LAUNCH = "ZMESH_LAUNCH"  # "PID" of the command, or "PID:CPUS" once the mesh's CPUs have been counted
+# Arguments of the interpreters that multiprocessing and loky start.
+_OF_CHILDREN = ("--multiprocessing-fork", ".forkserver import main;", "loky.backend.popen_loky_posix")
+_IS_SPAWNED = any(mark in argument for argument in sys.orig_argv for mark in _OF_CHILDREN)
 
 is_local = ContextVar("is_local", default=False)  # within work that has been found to need this machine
 calls: list[int] = [0]
@@ -19,10 +23,12 @@ of_pools: "weakref.WeakSet[Any]" = weakref.WeakSet()  # the locks of the pools' 
 def is_launched() -> bool:
     """Return whether this process's pools may use the mesh. Those of a pool's worker or of a `Process` may not."""
     process = sys.modules.get("multiprocessing.process")
-    is_spawned = (
-        "--multiprocessing-fork" in sys.orig_argv or "joblib.externals.loky.backend.popen_loky_posix" in sys.orig_argv
-    )
-    return os.getpid() == _PID and not (is_spawned or is_local.get()) and not (process and process.parent_process())
+    return os.getpid() == _PID and not (_IS_SPAWNED or is_local.get()) and not (process and process.parent_process())
+
+
+def is_command() -> bool:
+    """Return whether this is the process that `zmesh launch` has become."""
+    return os.environ.get(_LAUNCH, "").partition(":")[0] == str(_PID)
 
 
 @functools.cache
@@ -45,7 +51,14 @@ def mesh_cpus() -> int:
         return 0
     from zmesh.util.multiprocessing import cpu_count
 
-    return cpu_count()
+    count = cpu_count()
+    os.environ[_LAUNCH] = f"{os.environ.get(_LAUNCH, '').partition(':')[0]}:{count}"
+    return count
+
+
+def inherited_cpus() -> int:
+    """Return the last result of `mesh_cpus` in this process or its parents, which may have divided work by it, or 0."""
+    return int(os.environ.get(_LAUNCH, "").partition(":")[2] or 0)
 
 
 def locks() -> list[Any]:

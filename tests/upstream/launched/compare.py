@@ -16,7 +16,11 @@ from tests.hosts.share.machines import FULL, UID, Machines
 pytestmark = pytest.mark.slow
 
 ON_HOSTS = ("sklearn", "scipy", "tqdm", "emcee", "mdanalysis", "datasets", "datasets_disk", "xarray")
-OTHERS = {"datasets_cache": "add its directory to ZMESH_SHARE", "distributed": "a LocalCluster ran in the mesh"}
+OTHERS = {
+    "xarray_options": "xarray.core.options",
+    "datasets_cache": "add its directory to ZMESH_SHARE",
+    "distributed": "a LocalCluster ran in the mesh",
+}
 
 
 @pytest.fixture(scope="module")
@@ -76,6 +80,12 @@ def test_a_workflow_equals_the_serial_one(lab, tool, serial):
 
 def test_a_dask_cluster_uses_tls_on_all_hosts_and_ends_quietly(lab):
     assert run(lab, "python programs.py cluster 1") == ('[["tls", "host-1"], ["tls", "host-2"]]\n', "")
+
+
+def test_a_dask_worker_is_restarted(lab):
+    output, line = run(lab, "zmesh launch python programs.py restarts 1", {"own.py": "def double(x): return 2 * x"})
+    assert output == '["again", 4]\n'
+    assert OTHERS["distributed"] in line
 
 
 def test_optuna_shares_its_journal(lab):

@@ -2,6 +2,7 @@
 
 import json
 import multiprocessing
+import os
 import sys
 from pathlib import Path
 
@@ -101,6 +102,18 @@ def run_xarray():
     return xarray.load_dataset("out.nc").t.values.tolist()
 
 
+def _count_attributes(block):
+    return block + len((block * 2).attrs)
+
+
+def run_xarray_options():
+    import xarray
+
+    xarray.set_options(keep_attrs=False)
+    data = xarray.DataArray(np.zeros(4), attrs={"units": "m"}).chunk(2)
+    return data.map_blocks(_count_attributes, template=data).values.tolist()
+
+
 def run_distributed():
     import dask.array
     from distributed import Client
@@ -108,6 +121,23 @@ def run_distributed():
     with Client(**{"n_workers": 1, "processes": False} if JOBS == 1 else {}) as client:
         shared = client.scatter([1.0, 2.0])
         return [client.gather(client.map(sphere, shared)), int(dask.array.arange(100, chunks=10).sum().compute())]
+
+
+def _die_once():
+    if not Path("died").exists():
+        Path("died").touch()
+        os._exit(1)
+    return "again"
+
+
+def run_restarts():
+    import own
+    from distributed import Client
+
+    with Client(n_workers=1) as client:
+        first = client.submit(_die_once).result(60)
+        client.restart()
+        return first, client.submit(own.double, 2).result(60)
 
 
 def run_cluster():

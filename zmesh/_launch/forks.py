@@ -1,0 +1,185 @@
+"""Gives the workers in the mesh the state that a pool's own workers start with, or finds that it cannot."""
+
+import io
+import logging
+import pickle
+import sys
+import threading
+import types
+from time import monotonic, thread_time
+from typing import Any
+
+from zmesh._base.pickling import Call
+from zmesh._base.user_modules import is_user_module
+from zmesh._launch import imports, report
+from zmesh._launch.routes import Route, StaysLocal, check_paths
+from zmesh._runtime.program.surprises import is_generator
+from zmesh._runtime.values import module_state
+
+_MACHINERY = {"cloudpickle", "dill", "joblib", "multiprocess", "pathos", "tqdm"}  # their variables hold pools and locks
+CHEAP_S = 0.002  # if comparing the contents of the script's globals takes longer, a series of single calls skips it
+PAUSE_FACTOR = 10  # for this multiple of that time
+
+
+def _is_bookkeeping(module: str, parts: list[Any]) -> bool:
+    """Return whether a package's variable has gained what workers make themselves, such as a progress bar's lock."""
+    packages = {str(type(part).__module__).partition(".")[0] for part in parts}
+    return module.partition(".")[0] == "numpy" or bool(packages & _MACHINERY)  # in NumPy, only caches change in place
+
+
+def _can_be_copied(value: Any) -> bool:
+    try:
+        pickle.loads(module_state.dumps(value, []) or b"")
+    except Exception:
+        return False
+    return True
+
+
+def _is_open_for_writing(value: Any) -> bool:
+    """Return whether a value writes to a file, which another import of its module may truncate."""
+    if issubclass(type(value), logging.Logger):
+        return any(map(_is_open_for_writing, value.handlers))
+    if issubclass(type(value), logging.FileHandler):
+        return "w" in value.mode
+    is_file = issubclass(type(value), io.FileIO | io.BufferedWriter | io.BufferedRandom | io.TextIOWrapper)
+    return is_file and value not in (sys.stdout, sys.stderr) and not value.closed and value.writable()
+
+
+def _set_thread_local(module: str, name: str, attributes: dict[str, Any]) -> Any:
+    """In a worker: fill a module's `threading.local` for the thread that runs the calls, and return it."""
+    local = vars(sys.modules[module]).get(name) or threading.local()
+    vars(local).update(attributes)
+    return local
+
+
+def _set_generator(module: str, name: str, state: Any) -> Any:
+    """In a worker: set the state of a library's global random generator, and return it."""
+    generator = vars(sys.modules[module])[name]
+    generator.set_state(state)
+    return generator
+
+
+def _forked_generators() -> dict[str, dict[str, Any]]:
+    """Return the variables that give workers the state of the global generators. Python reseeds that of `random`."""
+    variables: dict[str, dict[str, Any]] = {}
+    numpy = getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)
+    if numpy is not None and numpy._bit_generator._seed_seq is None:  # the program has seeded it
+        variables["numpy.random"] = {}  # it is imported lazily
+        state = numpy.get_state(legacy=False)
+        variables["numpy.random.mtrand"] = {"_rand": Call(_set_generator, "numpy.random.mtrand", "_rand", state)}
+    if (torch := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
+        state = torch.get_state()
+        variables["torch"] = {"default_generator": Call(_set_generator, "torch", "default_generator", state)}
+    return variables
+
+
+class Fork:
+    """What a pool's workers have inherited, and those in the mesh must be given.
+
+    Spawned workers count too, because they run the script again, which may assign the variables of modules.
+
+    Attributes:
+        variables: By module, the globals to send: all of the program's own modules, and the changed ones of packages.
+    """
+
+    def __init__(self, start_method: str) -> None:
+        if start_method == "fork" and (found := report.locks()):
+            raise StaysLocal(f"the program has a {type(found[0]).__name__} of multiprocessing, which workers inherit")
+        self._values = {module: imports.globals_of(module) for module in imports.modules()}
+        self._holder = imports.Variables("", {})  # it lets `imports.forget` release them
+        self._holder.values = self._values
+        own = ["__main__", *filter(is_user_module, self._values)]
+        self._own = {module: imports.Variables(module, imports.globals_of(module)) for module in own}
+        self._packages: set[str] = set()  # those that have been examined
+        self._obstacles: dict[str, str] = {}  # by module: why calls that need its package stay local
+        self._module_count = -1
+        self._is_forked = start_method == "fork"
+        self._examined: set[str] = set()  # the script's globals that are no obstacle
+        self._compared: set[str] = set()  # those whose contents need no comparison until `_due_at`
+        self._due_at = 0.0
+        self.variables = _forked_generators() if self._is_forked else {}
+
+    def check(self, route: Route, *, has_started: bool, is_map: bool) -> None:
+        """Add the variables that the route's calls may need. Raise StaysLocal if workers cannot get their values."""
+        if is_map or monotonic() > self._due_at:
+            self._compared.clear()
+        self._check_script(route.script_names)
+        if len(route.modules) == self._module_count:
+            return
+        self._module_count = len(route.modules)
+        own = self._own.keys() - {"__main__"}
+        needed = self._packages_of((route.modules - {"__main__"}) | (own if own & route.modules else set()))
+        packages = (needed | self._packages_of({*self._own})) - self._packages - _MACHINERY
+        self._packages |= packages
+        for module, values in self._values.items():
+            if module in own and not has_started:
+                self.variables[module] = dict(values)
+                if name := next(filter(self._own[module].is_modified, values), ""):
+                    raise StaysLocal(f"`{module}.{name}` has changed since its workers were forked")
+                for name in values:
+                    if reason := self._obstacle_in(module, name):
+                        self._obstacles[module] = reason
+            if module.partition(".")[0] in packages or (module in own and not has_started):
+                self._add(module, imports.changed_since_import(module, values), has_started=has_started)
+        for module, reason in self._obstacles.items():
+            if module.partition(".")[0] in needed:
+                raise StaysLocal(reason)
+
+    def _check_script(self, names: set[str]) -> None:
+        """Raise StaysLocal unless the original's workers have the current values of these globals."""
+        script, now = self._own["__main__"], vars(sys.modules["__main__"])
+        for name in names - self._examined:
+            if name in ("eval", "exec", "globals"):
+                raise StaysLocal(f"its function uses {name}(), which hides the variables that it needs")
+            if reason := self._obstacle_in("__main__", name):
+                raise StaysLocal(reason)
+        self._examined |= names
+        for name in names:
+            if (name in now or name in script.values) and script.is_assigned(name, now.get(name, script)):
+                raise StaysLocal(f"`{name}` has changed since its workers were forked")
+        started_s = thread_time()
+        for name in names - self._compared:
+            if script.is_modified(name):
+                raise StaysLocal(f"`{name}` has changed since its workers were forked")
+        if (seconds := thread_time() - started_s) > CHEAP_S:
+            self._compared, self._due_at = set(names), monotonic() + PAUSE_FACTOR * seconds
+
+    def _obstacle_in(self, module: str, name: str) -> str:
+        """Return why neither a copy nor a new import gives what the original's workers have in a variable, or ""."""
+        contents = self._own[module].contents(name)
+        if self._is_forked and any(map(_is_open_for_writing, contents)):
+            return f"its workers share the open file in `{module}.{name}`"
+        if not self._is_forked and any(map(is_generator, contents)):
+            return f"each of its workers creates its own random generator in `{module}.{name}`"
+        return ""
+
+    def _add(self, module: str, changed: dict[str, Any], *, has_started: bool) -> None:
+        for name, value in changed.items():
+            parts = imports.new_parts(module, name, value)
+            if is_thread_local := type(value) is threading.local:
+                value = dict(vars(value))
+            if module in self._own:
+                data = None if has_started else module_state.dumps([value, parts], [])
+                check_paths(data or b"")
+                is_sent = data is not None
+            elif parts is not None and _is_bookkeeping(module, parts):
+                continue
+            else:
+                is_sent = not has_started and _can_be_copied([value, parts])
+            if not is_sent:
+                self._obstacles[module] = f"its workers would lack the program's value of `{module}.{name}`"
+                continue
+            sent = Call(_set_thread_local, module, name, value) if is_thread_local else value
+            self.variables.setdefault(module, {})[name] = sent
+            self.variables.setdefault(module.partition(".")[0], {})  # so that workers first finish importing it
+
+    def _packages_of(self, modules: set[str]) -> set[str]:
+        """Return the top-level packages of these modules, and of what they have imported."""
+        names = set(modules)
+        for module in modules:
+            for value in (self._own[module].values if module in self._own else self._values.get(module, {})).values():
+                if type(value) is types.ModuleType:
+                    names.add(str(vars(value).get("__name__")))
+                elif type(value) is types.FunctionType or issubclass(type(value), type):
+                    names.add(str(value.__module__))
+        return {name.partition(".")[0] for name in names}
