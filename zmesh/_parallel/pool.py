@@ -44,9 +44,9 @@ class AsyncResult(standard.AsyncResult[Any]):
         joined: Callable[[list[Any]], Any],
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
-        calling_back: "threading.RLock",
+        calling_back: "threading.RLock | None" = None,
     ) -> None:
-        self._joined, self._calling_back = joined, calling_back
+        self._joined, self._calling_back = joined, calling_back or threading.RLock()
         self._callbacks = callback, error_callback
         self._futures = futures
         self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
