@@ -4,7 +4,7 @@ import os
 
 import click
 
-from zmesh._options.variables import LAUNCH, without_launcher
+from zmesh._options.variables import HASH_SEED, LAUNCH, without_launcher
 
 from .process import become
 
@@ -22,7 +22,6 @@ def launch(command: tuple[str, ...]) -> None:
     zmesh launch some-tool --jobs 64 input.csv
     """
     from zmesh._launch import SITE
-    from zmesh._runtime.host.processes import HASH_SEED
 
     os.environ.setdefault("PYTHONHASHSEED", HASH_SEED)  # forked workers hash strings as their parent does
     others = without_launcher(os.environ).get("PYTHONPATH")

@@ -10,6 +10,7 @@ GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 PER_WORKER = (*GPUS, "OMP_NUM_THREADS")  # each worker sets these for the CPUs and GPUs of its task
 HOST_PATHS = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # another host keeps its own even if the program sets them
 NAMED = "ZMESH_SEND_ENV"  # names, separated by commas, that are sent although they are on the lists below
+HASH_SEED = "0"  # the PYTHONHASHSEED of all workers, so that `hash(text)` is the same on every host
 LAUNCH = "ZMESH_LAUNCH"  # set by `zmesh launch`; see _launch/report.py
 POST_MORTEM = ("ZMESH_POST_MORTEM", "RAY_DEBUG_POST_MORTEM")  # if one is 1, a task that raises waits in the debugger
 

@@ -14,7 +14,7 @@ from time import monotonic, time
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from zmesh import _system, exceptions
-from zmesh._options.variables import without_launcher
+from zmesh._options.variables import HASH_SEED, without_launcher
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
@@ -32,7 +32,6 @@ PROGRESS_INTERVAL_S = 1.5
 # Settings and environment variables that hold paths. The paths are made absolute, as the node runs in another
 # directory.
 _PATH_SETTINGS = ("key_file", "spill_directory")
-HASH_SEED = "0"  # the PYTHONHASHSEED of all workers, so that `hash(text)` is the same on every host
 PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZMESH_CACHE_DIR")
 # The node starts with garbage collection disabled, because collection slows imports and frees almost nothing. The node
 # enables collection after start-up.

@@ -15,7 +15,7 @@ from zmesh import _system
 from zmesh._base.files import aws
 from zmesh._options import variables
 from zmesh._options.limits import SHARE_VARIABLE
-from zmesh._runtime.host.processes import HASH_SEED, PATH_VARIABLES
+from zmesh._runtime.host.processes import PATH_VARIABLES
 
 _PER_WORKER = tuple(map(os.fsencode, variables.PER_WORKER))  # these are not inherited
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # a node makes these paths absolute in its own environment
@@ -93,7 +93,7 @@ def interpreter_variables() -> dict[str, str]:
         return {}
     initial = _system.initial_environment(os.getpid())
     values = {name: os.fsdecode(initial.get(name.encode(), b"")) for name in _OF_INTERPRETER}
-    if values["PYTHONHASHSEED"] in ("random", HASH_SEED):
+    if values["PYTHONHASHSEED"] in ("random", variables.HASH_SEED):
         del values["PYTHONHASHSEED"]
     return {name: value for name, value in values.items() if value}
 
