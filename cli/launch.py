@@ -4,7 +4,7 @@ import os
 
 import click
 
-from zmesh._options.variables import LAUNCH, without_launcher
+from zmesh._options.variables import HASH_SEED, LAUNCH, without_launcher
 
 from .process import become
 
@@ -23,6 +23,7 @@ def launch(command: tuple[str, ...]) -> None:
     """
     from zmesh._launch import SITE
 
+    os.environ.setdefault("PYTHONHASHSEED", HASH_SEED)  # forked workers hash strings as their parent does
     others = without_launcher(os.environ).get("PYTHONPATH")
     os.environ.update({LAUNCH: str(os.getpid()), "PYTHONPATH": os.pathsep.join(filter(None, (SITE, others)))})
     become(command, "launch")
