@@ -198,7 +198,8 @@ def actor_loop() -> ActorLoop | None:
 
 def file_check() -> Callable[[float], None] | None:
     """Return what raises if this actor has been refused a file since a monotonic time, or None if it never is."""
-    actor = auto_init().in_actor()
+    session = get_current()
+    actor = None if session is None else session.in_actor()
     return None if actor is None else actor.file_check()
 
 
