@@ -3,7 +3,7 @@
 #   docker build -t me/zmesh --build-arg EXTRAS=data,serve .
 #
 # Add the packages of your tasks in an image that starts FROM this one. Programs need the same minor version of Python.
-ARG PYTHON=3.12
+ARG PYTHON=3.14
 FROM python:${PYTHON}-slim
 
 # curl is for `zmesh up --leave-when`.

@@ -43,7 +43,7 @@ def table(heads: Sequence[str], rows: Iterable[Sequence[Any]], columns: int = 0)
     columns = columns or width()
     while sum(widths) + between > columns and max(widths) > CELL_MIN:
         widths[widths.index(max(widths))] -= 1
-    return "\n".join(cut("  ".join(map(_fit, row, widths)).rstrip(), columns) for row in cells)
+    return "\n".join(cut("  ".join(map(_fit, row, widths, strict=False)).rstrip(), columns) for row in cells)
 
 
 def cut(text: str, columns: int) -> str:

@@ -147,7 +147,7 @@ def _current_members(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def _table(rows: list[list[str]]) -> list[str]:
     """Align rows in columns that are as narrow as possible, to fit an 80-column terminal."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return [f"    {'  '.join(map(str.ljust, row, widths))}".rstrip() for row in rows]
+    return [f"    {'  '.join(map(str.ljust, row, widths, strict=False))}".rstrip() for row in rows]
 
 
 def _member(member: dict[str, Any]) -> list[str]:

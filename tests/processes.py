@@ -9,7 +9,7 @@ def gone(pid: int | str) -> bool:
     """Return whether a process has ended; a zombie has."""
     try:
         return pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the latter if it is reaped between open and read
+    except FileNotFoundError, ProcessLookupError:  # the latter if it is reaped between open and read
         return True
 
 

@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Literal, TypeVar
+from typing import Literal
 
 _PORTS = range(20000, 30000)  # below what the kernel gives to others (ip_local_port_range), so that nobody takes it
 _PORT_TRIES_MAX = 100
@@ -32,7 +32,6 @@ _BURST_S = 0.02  # of a throttled way
 _COMMAND_S = 60.0  # on a busy machine; an idle one needs a millisecond
 
 Way = Literal["up", "down"]
-T = TypeVar("T")
 
 
 class Relay:
@@ -202,7 +201,7 @@ class Relay:
         with contextlib.suppress(BlockingIOError):  # full: it wakes anyway
             self._waker.send(b"!")
 
-    def _do(self, command: Callable[[], T]) -> T:
+    def _do[T](self, command: Callable[[], T]) -> T:
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
 
         def run() -> None:

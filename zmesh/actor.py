@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import replace
 from types import GenericAlias
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, NoReturn, Unpack, overload
 
 from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
 from zmesh._api.actor_registration import register_actor_class, register_method
@@ -40,20 +40,18 @@ if TYPE_CHECKING:
     from zmesh._types import ActorKeywords, Method, MethodKeywords
     from zmesh.dag import ClassMethodNode, ClassNode
 
-P = ParamSpec("P")
-T = TypeVar("T")
-C = TypeVar("C")
-Self = TypeVar("Self")
 # For type checkers: a handle to an actor of the given class. Methods decorated with `@zmesh.method` are typed.
-ActorProxy = Annotated[T, "actor"]
+type ActorProxy[T] = Annotated[T, "actor"]
 
 _RAY_ALIASES = {name.replace("zmesh", "ray"): name for name in BUILT_IN_METHODS}
 
 
 @overload
-def method(function: "Callable[Concatenate[Self, P], T]", /) -> "Method[P, T]": ...
+def method[Self, **P, T](function: "Callable[Concatenate[Self, P], T]", /) -> "Method[P, T]": ...
 @overload
-def method(**given: "Unpack[MethodKeywords]") -> "Callable[[Callable[Concatenate[Self, P], T]], Method[P, T]]": ...
+def method[Self, **P, T](
+    **given: "Unpack[MethodKeywords]",
+) -> "Callable[[Callable[Concatenate[Self, P], T]], Method[P, T]]": ...
 def method(*args: Any, **given: Any) -> Any:
     """Set the options of an actor method. `handle.method.options(...)` accepts the same options.
 
@@ -97,7 +95,7 @@ def method(*args: Any, **given: Any) -> Any:
 
 
 @has_ray_attributes("__ray_actor_class__", "_remote")
-class ActorClass(Generic[C]):
+class ActorClass[C]:
     """A class whose instances are actors, as returned by `@zmesh.remote`. Thread-safe.
 
     Create an actor with `.remote()`. Calling the class directly raises TypeError.
@@ -531,7 +529,7 @@ class ActorMethod:
         return f"ActorMethod({self._handle._description.name}.{self._name})"
 
 
-def make(cls: type[C], given: dict[str, Any]) -> ActorClass[C]:
+def make[C](cls: type[C], given: dict[str, Any]) -> ActorClass[C]:
     """Turn a class into an ActorClass, as `@zmesh.remote` does.
 
     Raises:

@@ -150,7 +150,7 @@ def _resume_jobs(record: dict[str, Any]) -> str:
         # In a directory without files, because a program's files are sent to other hosts.
         with tempfile.TemporaryDirectory(dir=record["path"]) as empty:
             done = subprocess.run(command, cwd=empty, capture_output=True, timeout=60, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "its saved jobs were not resumed: run `zmesh job list` to try again and see why"
     if jobs := done.stdout.decode(errors="replace").splitlines():
         others = f" and {len(jobs) - 1} more" if len(jobs) > 1 else ""

@@ -3,7 +3,7 @@
 import functools
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Unpack, overload
 
 from zmesh._api.connection import auto_init
 from zmesh._api.registration import register_function
@@ -25,13 +25,9 @@ if TYPE_CHECKING:
     from zmesh.actor import ActorClass
     from zmesh.dag import FunctionNode
 
-P = ParamSpec("P")
-T = TypeVar("T")
-C = TypeVar("C")
-
 
 @has_ray_attributes("_remote")
-class RemoteFunction(Generic[P, T]):
+class RemoteFunction[**P, T]:
     """A function whose calls run as tasks in worker processes. Thread-safe.
 
     Submit a task with `.remote()`. Calling the function directly raises TypeError.
@@ -262,11 +258,11 @@ def _number_of_returns(options: TaskOptions, *, is_generator: bool) -> int:
 
 
 @overload
-def remote(target: type[C], /) -> "ActorClass[C]": ...  # type: ignore[overload-overlap]  # a class is callable, too
+def remote[C](target: type[C], /) -> "ActorClass[C]": ...  # type: ignore[overload-overlap]  # a class is callable, too
 @overload
-def remote(target: Callable[P, T], /) -> RemoteFunction[P, T]: ...
+def remote[**P, T](target: Callable[P, T], /) -> RemoteFunction[P, T]: ...
 @overload
-def remote(
+def remote[**P](
     *, num_returns: int | str | None, **given: "Unpack[RemoteKeywords]"
 ) -> Callable[[Callable[P, Any]], RemoteFunction[P, Any]]: ...
 @overload

@@ -6,7 +6,7 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import zmesh
 from zmesh._base.log import warn
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from .arguments.blocks import RecordFormat
     from .reporting.joblog import CompletedJobs, LoggedJob
 
-T = TypeVar("T")
 
 _BLOCK_ARGUMENTS = [""]  # the argument list for --pipe and --pipepart jobs, which get their data on standard input
 _ESCAPES = {"n": "\n", "t": "\t", "0": "\0", "r": "\r", "\\": "\\"}
@@ -310,7 +309,7 @@ class Plan:
         ranges = blocks.parts(path, size, self._record_format, begin=len(header))
         return (FileRange(path, begin, length, stat.st_size, stat.st_mtime_ns, header) for begin, length in ranges)
 
-    def _block_jobs(
+    def _block_jobs[T](
         self, blocks: Iterable[T], size_of: Callable[[T], int], to_input: Callable[[T], Data | FileRange]
     ) -> Iterator[Job]:
         """Yield a job for each block that an earlier run has not done.
@@ -423,7 +422,7 @@ def _file_names(templates: Sequence[Template], arguments: Sequence[str], number:
     return tuple(filter(None, dict.fromkeys(names)))
 
 
-def shuffled(items: Iterable[T]) -> list[T]:
+def shuffled[T](items: Iterable[T]) -> list[T]:
     """Return the items in random order."""
     import random
 

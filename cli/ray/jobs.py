@@ -3,6 +3,7 @@
 import secrets
 import shlex
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import click
@@ -11,14 +12,14 @@ from zmesh.exceptions import MeshError
 from zmesh.job_submission import JobStatus, JobSubmissionClient
 
 from ..jobs import print_output
-from .options import ADDRESS, F, ignored, json_object, output_options, pop_runtime_env, runtime_env_options
+from .options import ADDRESS, ignored, json_object, output_options, pop_runtime_env, runtime_env_options
 
 _ID = click.argument("job_id")
 _NO_WAIT = click.option("--no-wait", is_flag=True, help="Do not wait for the job to exit.")
 _OUTCOMES = {JobStatus.SUCCEEDED: "succeeded", JobStatus.STOPPED: "was stopped", JobStatus.FAILED: "failed"}
 
 
-def _common_options(command: F) -> F:
+def _common_options[F: Callable[..., Any]](command: F) -> F:
     ignored("jobs are not sent over HTTP", "--headers --verify")(command)
     return ADDRESS(output_options(command))
 

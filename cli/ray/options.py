@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -11,12 +11,10 @@ from zmesh.exceptions import ConfigError
 
 from ..serve_config import parse_file
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 ADDRESS = click.option("--address", help="HOST:PORT of a node, or http://HOST:PORT. Default: the node on this host.")
 
 
-def ignored(reason: str, names: str, **settings: Any) -> Callable[[F], F]:
+def ignored[F: Callable[..., Any]](reason: str, names: str, **settings: Any) -> Callable[[F], F]:
     """Accept options that have no effect, with a warning. `names` are separated by spaces; aliases by commas."""
 
     def notify(context: click.Context, option: click.Parameter, value: Any) -> None:
@@ -31,7 +29,7 @@ def ignored(reason: str, names: str, **settings: Any) -> Callable[[F], F]:
     return decorate
 
 
-def output_options(command: F) -> F:
+def output_options[F: Callable[..., Any]](command: F) -> F:
     """Accept Ray's options for the style of a command's output."""
     ignored("the output has one style", "--log-style --log-color")(command)
     ignored("the output has one style", "-v,--verbose", count=True)(command)
@@ -52,7 +50,7 @@ def yaml_file(path: str) -> dict[str, Any]:
     return value
 
 
-def runtime_env_options(command: F) -> F:
+def runtime_env_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options that `pop_runtime_env` reads."""
     click.option("--runtime-env", type=yaml_file, help="File with the runtime environment.")(command)
     click.option("--runtime-env-json", type=json_object, help="The runtime environment.")(command)

@@ -81,7 +81,7 @@ def start(name: str, python: str, port: int, workers: int) -> tuple["subprocess.
     while process.poll() is None:
         try:
             ask(port, "/")
-        except (OSError, AssertionError, http.client.HTTPException):
+        except OSError, AssertionError, http.client.HTTPException:
             time.sleep(0.02)
         else:
             return process, time.monotonic() - begun
@@ -101,7 +101,7 @@ def killed(port: int, kills: int) -> int:
                 answer = client.getresponse()
                 answer.read()
                 counts[answer.status != 200] += 1
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 counts[1] += 1
                 client.close()
 

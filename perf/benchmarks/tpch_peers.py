@@ -269,7 +269,7 @@ def engine_process(engine: str, folder: str) -> Iterator[Connection]:
     try:
         try:
             ask(ours, tpch_queries.q14, START_LIMIT_S)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise SystemExit(f"{engine} did not start") from None
         yield ours
         ours.send(None)
@@ -303,7 +303,7 @@ def is_correct(engine: str, rows: list[dict[str, Any]], expected: list[tuple[Any
         return math.isclose(one, other) if isinstance(one, float) and other is not None else one == other
 
     return [*map(len, rows)] == [*map(len, expected)] and all(
-        all(map(agree, row.values(), wanted)) for row, wanted in zip(rows, expected, strict=True)
+        all(map(agree, row.values(), wanted, strict=False)) for row, wanted in zip(rows, expected, strict=True)
     )
 
 
@@ -321,7 +321,7 @@ def run_queries(engine: str, folder: str, names: Sequence[str], limit: float) ->
                     print(engine, name, outcomes[name], file=sys.stderr, flush=True)
         except TimeoutError:
             outcomes[name] = f"over {limit:g}"
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             print(engine, name, "ended the process", file=sys.stderr, flush=True)
     return outcomes
 

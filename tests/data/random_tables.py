@@ -70,7 +70,9 @@ DOMAINS = [
     domain("time", [dt.time(0), dt.time(9, 30), dt.time(23, 59, 59)], pa.time64("us"), pa.time32("s"), pa.time64("ns")),
     domain("naive", [instant.replace(tzinfo=None) for instant in INSTANTS], *map(pa.timestamp, UNITS)),
     domain("zoned", INSTANTS, *(pa.timestamp(unit, "Europe/Berlin") for unit in UNITS)),
-    domain("zones", INSTANTS, *map(pa.timestamp, UNITS, ("UTC", "+05:30", "Europe/Berlin", "Asia/Tokyo"))),
+    domain(
+        "zones", INSTANTS, *map(pa.timestamp, UNITS, ("UTC", "+05:30", "Europe/Berlin", "Asia/Tokyo"), strict=False)
+    ),
     domain("duration", [dt.timedelta(seconds=n) for n in (-5, 0, 1, 1000)], *map(pa.duration, UNITS), is_coded=True),
     domain("uuid", [uuid.UUID(int=n << 120).bytes for n in (0, 5, 200)], pa.uuid(), is_coded=True),
     Domain("ordered", (pa.array(pd.Categorical(LEVELS, LEVELS, ordered=True)),), is_coded=True),

@@ -50,7 +50,7 @@ def count_translated(table, expressions):
     for expression in expressions:
         try:
             frame = lazy.with_columns(c=polars_expressions.translate(expression, table.schema)).collect()
-        except (queries.UnsupportedError, pl.exceptions.InvalidOperationError):
+        except queries.UnsupportedError, pl.exceptions.InvalidOperationError:
             continue
         actual, expected = kernels.as_table(frame)["c"], with_columns({"c": expression}, table, None)["c"]
         assert (actual.type, str(actual.to_pylist())) == (expected.type, str(expected.to_pylist())), expression

@@ -18,7 +18,6 @@ def extract_release(commit, folder):
     if archive.returncode:
         pytest.skip("needs the git history")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         tar.extractall(folder)
     (folder / "cli").rename(folder / "zmesh_cli")
     compileall.compile_dir(folder, quiet=1)

@@ -173,7 +173,7 @@ def values(source):
     for name, make in (methods if source in SOURCES else SOURCES | OTHER_SOURCES).items():
         try:
             yield name, make()
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             if zmesh.__version__ != "0.2.0":
                 raise
 

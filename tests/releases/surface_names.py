@@ -161,7 +161,7 @@ def name_change(entry, old):
         new = describe(find(entry))
     except MissingPackageError:
         return "" if is_in_source(entry) else "is gone"
-    except (AttributeError, ImportError):
+    except AttributeError, ImportError:
         return "is gone"
     for key in ("callable", "class", "value", "async"):
         if key in old and old[key] != new.get(key):
@@ -278,7 +278,7 @@ def record_names(text):
         except MissingPackageError:
             found |= {entry: {}} if is_in_source(entry) else {}
             continue
-        except (AttributeError, ImportError):
+        except AttributeError, ImportError:
             continue  # the documentation mentions it as something that zmesh lacks
         module, _, name = entry.partition(":")
         found[entry] = {} if entry == f"{REMOTE_FUNCTION}:" else describe(thing)

@@ -36,7 +36,6 @@ def recorded_cases():
 def test_what_a_release_stored_opens(archive, name, tmp_path):
     pytest.importorskip(NEEDS.get(name, "zmesh"))
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         tar.extractall(tmp_path, [member for member in tar if member.name.split("/")[0] == name])
     run_case("open", name, tmp_path / name)
 

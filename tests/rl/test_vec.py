@@ -43,7 +43,7 @@ def equal(actual: Any, expected: Any) -> bool:
     if isinstance(actual, dict):
         return actual.keys() == expected.keys() and all(equal(actual[name], expected[name]) for name in actual)
     if isinstance(actual, np.ndarray) and actual.dtype.kind == "O":
-        return len(actual) == len(expected) and all(map(equal, actual, expected))
+        return len(actual) == len(expected) and all(map(equal, actual, expected, strict=False))
     return getattr(actual, "dtype", None) == getattr(expected, "dtype", None) and np.array_equal(actual, expected)
 
 

@@ -68,7 +68,7 @@ def make_class():
             return user
 
         @app.get("/quoted")
-        def quoted(self, request: "Request"):  # noqa: UP037
+        def quoted(self, request: "Request"):
             return request.headers["user"]
 
         @app.get("/function")

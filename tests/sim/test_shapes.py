@@ -71,7 +71,7 @@ def test_every_minimal_pending_resource_request_is_eventually_sent_to_the_node(s
         visible = [request for request, queue in queues.items() if not queue.is_hidden]
         assert len(visible) <= 10
         shown.update(visible)
-    assert all(any(all(map(int.__le__, other, request)) for other in shown) for request in amounts)
+    assert all(any(all(map(int.__le__, other, request, strict=False)) for other in shown) for request in amounts)
 
 
 def test_two_ready_tasks_go_to_two_idle_workers():
@@ -82,7 +82,7 @@ def test_two_ready_tasks_go_to_two_idle_workers():
         row = [mesh.submit(mesh.program, spec, program("work", seconds=0.001), Inputs(list(row))) for _ in range(2)]
     mesh.run_until(lambda: is_done(row), 5)
     workers = [start[-1] for start in mesh.starts[-200:]]
-    assert all(map(bytes.__ne__, workers[::2], workers[1::2]))
+    assert all(map(bytes.__ne__, workers[::2], workers[1::2], strict=False))
 
 
 @pytest.mark.parametrize("lag_s", [0.01, 0.05])

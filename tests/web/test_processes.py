@@ -48,7 +48,7 @@ def responds(address: str) -> bool:
     try:
         with urllib.request.urlopen(address, timeout=30) as page:
             return b"<title>zmesh</title>" in page.read()
-    except (urllib.error.URLError, http.client.HTTPException, OSError):
+    except urllib.error.URLError, http.client.HTTPException, OSError:
         return False
 
 

@@ -1,7 +1,7 @@
 """`as_completed`: iterates over object references as they become ready, with `for` or `async for`."""
 
 from collections.abc import AsyncIterator, Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zmesh._api.objects import as_ref_list, entries_of
 from zmesh._base.tracebacks import shortened
@@ -9,10 +9,8 @@ from zmesh._options.limits import check_seconds
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import GetTimeoutError
 
-T = TypeVar("T")
 
-
-class Completed(Generic[T]):
+class Completed[T]:
     """The iterator that `as_completed` returns. It supports both `for` and `async for`."""
 
     def __init__(self, refs: "Iterable[ObjectRef[T]]", timeout: float | None) -> None:
@@ -33,7 +31,7 @@ class Completed(Generic[T]):
         return _iterate_async(*arguments)
 
 
-def as_completed(refs: "Iterable[ObjectRef[T]]", timeout: float | None = None) -> "Completed[T]":
+def as_completed[T](refs: "Iterable[ObjectRef[T]]", timeout: float | None = None) -> "Completed[T]":
     """Yield ObjectRefs in the order in which they get a value or an error.
 
     The cost is linear in the number of refs. The iterator supports both `for` and `async for`, and is not thread-safe.

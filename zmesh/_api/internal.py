@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from zmesh import _system
 from zmesh._api.connection import find_ray_node as find_ray_node
@@ -42,8 +42,6 @@ from zmesh._wire.messages import STORED
 
 if TYPE_CHECKING:
     import asyncio
-
-T = TypeVar("T")
 
 
 # The node.
@@ -286,7 +284,7 @@ def deserialize(data: bytes) -> Any:
     return serialization.unpack_inline(data)
 
 
-def load_private_copy(read: Callable[[], T]) -> T:
+def load_private_copy[T](read: Callable[[], T]) -> T:
     """Call a function that unpickles user code, and give that code its own copy of the script's classes."""
     value, defined = definitions.load(read, is_private=True)
     definitions.run_with(defined)

@@ -1,7 +1,7 @@
 """The functions that operate on object references: `get`, `put`, `wait`, `cancel` and `explain`. Thread-safe."""
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from zmesh._api.connection import auto_init
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
@@ -12,8 +12,6 @@ from zmesh.exceptions import ArgumentError, ConfigError
 
 if TYPE_CHECKING:
     from zmesh._core.records import Entry
-
-T = TypeVar("T")
 
 
 def as_ref_list(refs: Any, what: str) -> list[Any]:
@@ -50,9 +48,9 @@ def _describe_non_ref(value: Any) -> str:
 
 
 @overload
-def get(refs: "ObjectRef[T]", timeout: float | None = None, *, writable: bool = True) -> T: ...
+def get[T](refs: "ObjectRef[T]", timeout: float | None = None, *, writable: bool = True) -> T: ...
 @overload
-def get(refs: "Iterable[ObjectRef[T]]", timeout: float | None = None, *, writable: bool = True) -> list[T]: ...
+def get[T](refs: "Iterable[ObjectRef[T]]", timeout: float | None = None, *, writable: bool = True) -> list[T]: ...
 def get(refs: Any = None, timeout: float | None = None, *, writable: bool = True, object_refs: Any = None) -> Any:
     """Wait for an ObjectRef and return its value, or for an iterable of refs and return a list of their values.
 
@@ -108,7 +106,7 @@ def get(refs: Any = None, timeout: float | None = None, *, writable: bool = True
 
 
 @shortened
-def put(value: T, *, replicas: int = 1) -> "ObjectRef[T]":
+def put[T](value: T, *, replicas: int = 1) -> "ObjectRef[T]":
     """Store a value and return an ObjectRef to it.
 
     A value of up to 64 KiB stays in this process's memory. A larger one is copied once, into shared memory; if that is
@@ -136,7 +134,7 @@ def put(value: T, *, replicas: int = 1) -> "ObjectRef[T]":
 
 
 @overload
-def wait(
+def wait[T](
     refs: "Iterable[ObjectRef[T]]", *, num_returns: int = 1, timeout: float | None = None, fetch_local: bool = True
 ) -> "tuple[list[ObjectRef[T]], list[ObjectRef[T]]]": ...
 @overload

@@ -66,7 +66,7 @@ else:
 
         def decorate(cls: type[Any]) -> type[Any]:
             scope = dict(cls.__dict__)
-            types = cls.__annotations__  # from Python 3.14 on they are not in the scope
+            types = cls.__annotations__
             own = {name: scope.pop(name, _MISSING) for name in types}
             inherited = {name: value for base in cls.__mro__[-2:0:-1] for name, value in _fields.get(base, {}).items()}
             new = tuple([name for name in own if name not in inherited] if inherited else own)

@@ -7,16 +7,12 @@ If the detached actors of a marked class hold something of the user's, its attri
 `zmesh status` and `zmesh down`.
 """
 
-from typing import TypeVar
-
-T = TypeVar("T")
-
 OWN = "own"  # the key in the options of such a task or call, and in the plan of an actor whose `__init__` is marked
 SERVICE = "\x01"  # precedes the service, which replaces the class name in the registration of a marked actor's name
 _ATTRIBUTE = "__zmesh_own_work__"
 
 
-def own_work(target: T) -> T:
+def own_work[T](target: T) -> T:
     """Decorate a function, a method, a class with all its methods, or an exception that zmesh handles itself."""
     setattr(target, _ATTRIBUTE, True)
     return target

@@ -5,15 +5,12 @@ The stand-in registers its implementations here, and never changes a class. They
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
-
-Method = TypeVar("Method", bound=Callable[..., Any])
-Class = TypeVar("Class", bound=type[Any])
+from typing import Any, cast
 
 VARIANTS: dict[str, Any] = {}  # by qualified name; empty until the stand-in's `ray` is imported
 
 
-def has_ray_variant(method: Method) -> Method:
+def has_ray_variant[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a method so that calls go to its variant, once the stand-in has registered that."""
 
     @functools.wraps(method)
@@ -23,7 +20,7 @@ def has_ray_variant(method: Method) -> Method:
     return cast(Method, dispatch)
 
 
-def native(method: Method) -> Method:
+def native[Method: Callable[..., Any]](method: Method) -> Method:
     """Return zmesh's own implementation of a decorated method, for its variant to call."""
     return cast(Method, vars(method)["__wrapped__"])
 
@@ -31,8 +28,7 @@ def native(method: Method) -> Method:
 class _RayAttribute:
     """An attribute that exists only once the stand-in has registered its value.
 
-    A `__getattr__` method could not provide attributes of the class itself, and would slow down every attribute access
-    on Python 3.11.
+    A `__getattr__` method could not provide attributes of the class itself.
     """
 
     def __init__(self, cls: type[Any], name: str) -> None:
@@ -46,7 +42,7 @@ class _RayAttribute:
         return value.__get__(instance, owner) if hasattr(type(value), "__get__") else value
 
 
-def has_ray_attributes(*names: str) -> Callable[[Class], Class]:
+def has_ray_attributes[Class: type[Any]](*names: str) -> Callable[[Class], Class]:
     """Decorate a class that has these further attributes under the stand-in.
 
     Without the stand-in, reading one raises AttributeError, and `dir` of an instance omits it.

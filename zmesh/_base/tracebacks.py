@@ -10,13 +10,8 @@ import sys
 import threading
 from collections.abc import Callable
 from types import FrameType, TracebackType
-from typing import ParamSpec, TypeVar
 
 from zmesh.exceptions import InternalError, MeshError
-
-P = ParamSpec("P")
-R = TypeVar("R")
-Error = TypeVar("Error", bound=BaseException)
 
 USER_FACING_ERRORS = (MeshError, KeyboardInterrupt)  # public functions pass these to `shorten`
 _exiting = threading.Event()
@@ -50,7 +45,7 @@ def shorten(error: BaseException) -> None:
     BaseException.with_traceback(error, trace)  # a frozen dataclass refuses assignment
 
 
-def shortened(function: Callable[P, R]) -> Callable[P, R]:
+def shortened[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a public function so that the tracebacks of its errors end at the calling line."""
 
     @functools.wraps(function)
@@ -157,7 +152,7 @@ def _is_ours(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__", "")).startswith("zmesh.")
 
 
-def as_refusal(error: Error) -> Error:
+def as_refusal[Error: BaseException](error: Error) -> Error:
     """Mark the error of a task to which zmesh has refused a file, and return it. The mark survives pickling."""
     vars(error)["_zmesh_refusal"] = True
     return error

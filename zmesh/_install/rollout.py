@@ -137,7 +137,7 @@ def _find_uv() -> str:
         from uv import find_uv_bin
 
         return str(find_uv_bin())
-    except (ImportError, FileNotFoundError):
+    except ImportError, FileNotFoundError:
         if uv := shutil.which("uv", path=path):
             return uv
     raise ConfigError('--install needs uv: run `pip install uv`, or install zmesh with the extra "lab"')

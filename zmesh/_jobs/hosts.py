@@ -10,7 +10,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh import actor
 from zmesh._api import cluster, job_files
@@ -25,7 +25,6 @@ BATCH_BYTES = 4 << 20
 BATCH_PARTS_MAX = 1000
 BATCHES_IN_FLIGHT_MAX = 4
 
-T = TypeVar("T")
 Advance = Callable[[int], None]
 # Given a label and a number of bytes, shows a progress bar, and provides the function that advances it.
 Progress = Callable[[str, int], contextlib.AbstractContextManager[Advance]]
@@ -73,7 +72,7 @@ def connect(nodes: Iterable[str], get_manager: Callable[[str], Any] = find_manag
     return {node: found[node] for node in threads if found[node] is not None}
 
 
-def ask(
+def ask[T](
     managers: Mapping[str, Any], function: Callable[..., T], *args: Any, timeout_s: float | None = REPLY_TIMEOUT_S
 ) -> tuple[dict[str, T], dict[str, Exception]]:
     """Run a function on several hosts. Return its results and its errors, each by node ID."""
@@ -90,7 +89,7 @@ def ask(
     return results, errors
 
 
-def in_batches(
+def in_batches[T](
     parts: Iterable[T], size_of: Callable[[T], int], start: Callable[[list[T]], Any]
 ) -> Iterator[tuple[list[T], Any]]:
     """Start a call for each batch of parts, a few at a time, and yield the batches with their results, in order."""
@@ -104,7 +103,7 @@ def in_batches(
         yield batch, api.get(ref)
 
 
-def _batches(parts: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def _batches[T](parts: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     batch: list[T] = []
     nbytes = 0
     for part in parts:

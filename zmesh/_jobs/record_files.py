@@ -162,7 +162,7 @@ class RecordFiles:
 def _file_names(folder: str, kind: str) -> list[str]:
     try:
         return os.listdir(os.path.join(folder, kind))
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # `load` logs a warning if it is inaccessible
+    except FileNotFoundError, NotADirectoryError, PermissionError:  # `load` logs a warning if it is inaccessible
         return []
 
 

@@ -99,9 +99,9 @@ class Variables:
         if name not in self._parts:
             return False
         before, now = self._parts[name], _parts_of(self.values[name], self._module, DEPTH)
-        if len(before) == len(now) and all(map(operator.is_, before, now)):
+        if len(before) == len(now) and all(map(operator.is_, before, now, strict=False)):
             return False
-        return len(before) != len(now) or not all(map(_is_same, before, now))
+        return len(before) != len(now) or not all(map(_is_same, before, now, strict=False))
 
     def is_assigned(self, name: str, value: Any) -> bool:
         """Return whether a variable that now has this value was assigned since."""

@@ -100,8 +100,8 @@ def _patch_pool(module: Any) -> None:
 
 
 def _patch_executor(module: Any) -> None:
-    killing = "kill_workers terminate_workers" * (sys.version_info >= (3, 14))
-    _route(module.ProcessPoolExecutor, "__init__", "ExecutorRoute", f"submit map shutdown __exit__ {killing}")
+    methods = "submit map shutdown __exit__ kill_workers terminate_workers"
+    _route(module.ProcessPoolExecutor, "__init__", "ExecutorRoute", methods)
 
 
 def _patch_joblib(module: Any) -> None:

@@ -259,7 +259,7 @@ class Memo:
             if self._signature is None:
                 self._signature = inspect.signature(self._function)
             bound = self._signature.bind(*args, **kwargs)
-        except (TypeError, ValueError):  # a function in C without a signature
+        except TypeError, ValueError:  # a function in C without a signature
             return {f"={name}": value for name, value in [*enumerate(args), *kwargs.items()]}
         bound.apply_defaults()
         return {f"={name}": value for name, value in bound.arguments.items()}

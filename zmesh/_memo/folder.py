@@ -120,7 +120,7 @@ class Folder:
             with open(os.path.join(self.path, name), "rb") as file:
                 buffer = bytearray(os.fstat(file.fileno()).st_size)
                 return buffer if file.readinto(buffer) == len(buffer) else None
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def read(self, name: str) -> tuple[Any] | None:
@@ -154,7 +154,7 @@ class Folder:
         path = os.path.join(self.path, name)
         try:
             os.utime(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError:  # it belongs to another user, or the disk is read-only
             return exists(path)
@@ -170,7 +170,7 @@ class Folder:
             return [os.path.relpath(name, under) for name, _, _ in self._remote.files(under)]
         try:
             return os.listdir(os.path.join(self.path, under))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def _all(self, under: str) -> Iterator[File]:
@@ -179,7 +179,7 @@ class Folder:
             return
         try:
             entries = list(os.scandir(os.path.join(self.path, under)))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         for entry in entries:
             name = os.path.join(under, entry.name)

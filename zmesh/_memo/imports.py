@@ -53,13 +53,13 @@ def _read_module(source: bytes, path: str, package: str | None) -> tuple[Any, tu
     """Return the instructions of a module, and the names of those that it imports."""
     try:
         code = compile(source, path, "exec", dont_inherit=True, optimize=0)
-    except (SyntaxError, ValueError):  # the function will raise that, unless it avoids the import
+    except SyntaxError, ValueError:  # the function will raise that, unless it avoids the import
         return source, ()
     return _without_lines(code), tuple(_imported_names(code, package))
 
 
 def _without_lines(code: types.CodeType) -> Any:
-    """Return the instructions of a module, except the one by which a class stores its line since Python 3.13."""
+    """Return the instructions of a module, except the one by which a class stores its line."""
     parts: list[Any] = []
     instructions = list(dis.get_instructions(code))
     for instruction, following in zip(instructions, [*instructions[1:], None], strict=True):

@@ -56,7 +56,7 @@ def of_function(function: Callable[..., Any]) -> CallSignature:
         return _of_instances(cls)
     try:
         return _of(_parameters(function))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ANY
 
 
@@ -86,8 +86,7 @@ def _parameters(function: Callable[..., Any]) -> list[Parameter]:
         parameters = _parameters_from_code(plain)
         if not isinstance(function, functools.partial):
             return parameters
-        # From Python 3.14 on, a partial may leave gaps among its arguments.
-        has_gaps = hasattr(functools, "Placeholder") and any(arg is functools.Placeholder for arg in function.args)
+        has_gaps = any(arg is functools.Placeholder for arg in function.args)
         if not function.keywords and not has_gaps and len(function.args) <= plain.__code__.co_argcount:
             return parameters[len(function.args) :]
     import inspect

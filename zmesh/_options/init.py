@@ -100,7 +100,7 @@ def set_logging_level(level: int | str | None) -> None:
 
     try:
         logging.getLogger("zmesh").setLevel(level.upper() if isinstance(level, str) else level)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(f'logging_level must be a logging level such as "INFO"; got {level!r}') from None
 
 

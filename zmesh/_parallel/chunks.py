@@ -6,12 +6,10 @@ from concurrent import futures
 from itertools import islice
 from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import Any, Generic, TypeVar
-
-R = TypeVar("R")
+from typing import Any
 
 
-class ItemFuture(Generic[R]):
+class ItemFuture[R]:
     """A minimal future for one call of `map`, which takes a tenth of the time and memory of a real one.
 
     Args:
@@ -68,7 +66,7 @@ class ItemFuture(Generic[R]):
             del self  # the traceback of the error has this frame
 
 
-AnyFuture = futures.Future[R] | ItemFuture[R]
+type AnyFuture[R] = futures.Future[R] | ItemFuture[R]
 
 
 def chunks_of(items: Iterable[Any], size: int) -> Iterator[tuple[Any, ...]]:
@@ -77,12 +75,12 @@ def chunks_of(items: Iterable[Any], size: int) -> Iterator[tuple[Any, ...]]:
     return iter(lambda: tuple(islice(iterator, size)), ())
 
 
-def call_each(function: Callable[..., R], items: Iterable[Any]) -> list[R]:
+def call_each[R](function: Callable[..., R], items: Iterable[Any]) -> list[R]:
     """Call a function once for each tuple of arguments. Runs in a worker."""
     return [function(*item) for item in items]
 
 
-def flatten(chunks: Iterator[list[R]]) -> Iterator[R]:
+def flatten[R](chunks: Iterator[list[R]]) -> Iterator[R]:
     """Yield the items of each chunk."""
     for chunk in chunks:
         chunk.reverse()
@@ -90,7 +88,7 @@ def flatten(chunks: Iterator[list[R]]) -> Iterator[R]:
             yield chunk.pop()  # keeps no reference to the result
 
 
-def iter_results(
+def iter_results[R](
     waiting: "deque[AnyFuture[R]]", following: "Iterator[AnyFuture[R]]", deadline: float | None
 ) -> Iterator[R]:
     """Yield results in order, submitting one call from `following` after each. Cancel the remainder on exit."""
@@ -103,7 +101,7 @@ def iter_results(
             item.cancel()
 
 
-def _result(item: "AnyFuture[R]", deadline: float | None) -> R:
+def _result[R](item: "AnyFuture[R]", deadline: float | None) -> R:
     try:
         return item.result(None if deadline is None else deadline - monotonic())
     except BaseException:

@@ -22,7 +22,7 @@ from itertools import chain, islice
 from queue import SimpleQueue
 from threading import Lock, Semaphore
 from time import monotonic, sleep
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
@@ -48,9 +48,6 @@ from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value
 from zmesh._runtime.values.snapshots import postponed
 from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, TaskCancelledError, TaskError
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 RESTING_POLL_S = 0.1  # how often the thread of a worker on a failing host checks whether it may go on
 PROBES = 3  # how often a remote client measures the round trip to its workers; the shortest counts
@@ -156,7 +153,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     def _shutdown_thread(self) -> bool:  # type: ignore[override]
         return self._closed
 
-    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "futures.Future[R]":
+    def submit[**P, R](self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "futures.Future[R]":
         """Schedule the call `fn(*args, **kwargs)`, and return its future.
 
         Raises:
@@ -257,7 +254,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             self._threads.submit(self._run)
             self._busy += 1
 
-    def map(
+    def map[R](
         self,
         fn: Callable[..., R],
         *iterables: Iterable[Any],
@@ -294,7 +291,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         results = iter_results(deque(islice(submitted_chunks, buffersize)), submitted_chunks, deadline)
         return flatten(results)
 
-    def _submit_each(
+    def _submit_each[R](
         self, function: Callable[..., R], items: Iterable[tuple[Any, ...]], inputs: Iterable[Iterable[Any]]
     ) -> "Iterator[AnyFuture[R]]":
         if getattr(self.submit, "__func__", None) is not Executor.submit:  # tqdm has put its own there
@@ -372,7 +369,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         for worker in active:
             worker.kill()
 
-    terminate_workers = kill_workers  # Python 3.14 has both
+    terminate_workers = kill_workers
 
     # In a thread for each busy worker.
 

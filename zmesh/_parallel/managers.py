@@ -7,7 +7,6 @@ holding its handle, so they also work in a forked or spawned child, which is a p
 import itertools
 import os
 import queue
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -151,10 +150,8 @@ class DictProxy(Proxy, _bases.DictProxy):  # type: ignore[misc]
         yield from self.keys()
 
 
-if sys.version_info >= (3, 14):
-
-    class SetProxy(Proxy, _bases.SetProxy):  # type: ignore[misc]
-        """A set."""
+class SetProxy(Proxy, _bases.SetProxy):  # type: ignore[misc]
+    """A set."""
 
 
 class ValueProxy(Proxy, _bases.ValueProxy):  # type: ignore[misc]
@@ -254,8 +251,7 @@ class Manager:
     Namespace = _creator(_bases.Namespace, NamespaceProxy)
     list = _creator(list, ListProxy)
     dict = _creator(dict, DictProxy)
-    if sys.version_info >= (3, 14):
-        set = _creator(set, SetProxy)
+    set = _creator(set, SetProxy)
 
 
 class LastingManager(Manager):

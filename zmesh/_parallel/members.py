@@ -31,7 +31,7 @@ def _replaced(value: Any, classes: Any, replace: Any, memo: dict[int, Any], dept
         kinds = {*map(type, items)}
         if not (kinds.isdisjoint(classes) and kinds.isdisjoint(_CONTAINERS)):
             new = [_replaced(item, classes, replace, memo, depth - 1) for item in items]
-            if any(map(operator.is_not, new, items)):
+            if any(map(operator.is_not, new, items, strict=False)):
                 memo[id(value)] = dict(zip(value, new, strict=True)) if type(value) is dict else type(value)(new)
     return memo.get(id(value), value)
 

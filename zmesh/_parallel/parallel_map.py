@@ -6,7 +6,7 @@ import itertools
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._api import internal
@@ -24,7 +24,6 @@ from zmesh.remote_function import RemoteFunction, remote
 if TYPE_CHECKING:
     from zmesh._types import MapOptions
 
-R = TypeVar("R")
 Chunk = tuple[int, Sequence[Any]]  # (index of its first item, its items)
 
 
@@ -144,7 +143,7 @@ class _StarCall:
 
 
 @overload
-def map(  # noqa: A001
+def map[R](  # noqa: A001
     function: RemoteFunction[..., R],
     *iterables: Iterable[Any],
     chunksize: int | None = None,
@@ -152,7 +151,7 @@ def map(  # noqa: A001
     progress: bool = False,
 ) -> Iterator[R]: ...
 @overload
-def map(function: Callable[..., R], *iterables: Iterable[Any], **sizes: "Unpack[MapOptions]") -> Iterator[R]: ...  # noqa: A001
+def map[R](function: Callable[..., R], *iterables: Iterable[Any], **sizes: "Unpack[MapOptions]") -> Iterator[R]: ...  # noqa: A001
 def map(  # noqa: A001  # the name and meaning of the builtin
     function: Any,
     *iterables: Iterable[Any],
@@ -190,7 +189,7 @@ def map(  # noqa: A001  # the name and meaning of the builtin
 
 
 @overload
-def map_unordered(
+def map_unordered[R](
     function: RemoteFunction[..., R],
     *iterables: Iterable[Any],
     chunksize: int | None = None,
@@ -198,7 +197,7 @@ def map_unordered(
     progress: bool = False,
 ) -> Iterator[R]: ...
 @overload
-def map_unordered(
+def map_unordered[R](
     function: Callable[..., R], *iterables: Iterable[Any], **sizes: "Unpack[MapOptions]"
 ) -> Iterator[R]: ...
 def map_unordered(

@@ -143,7 +143,7 @@ class IMapIterator:
                 raise StopIteration
             if not self._head.done() and timeout is not None:
                 self._head.exception(timeout)
-        except (queue.Empty, TimeoutError):
+        except queue.Empty, TimeoutError:
             raise PoolTimeoutError from None
         future, self._head = self._head, None
         try:

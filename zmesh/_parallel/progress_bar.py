@@ -2,7 +2,7 @@
 
 import operator
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zmesh._api import functions as api
 from zmesh._base.extras import missing_package
@@ -11,11 +11,9 @@ from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 if TYPE_CHECKING:
     from zmesh._runtime.session.object_ref import ObjectRef
 
-T = TypeVar("T")
-
 
 @shortened
-def progress(refs: "Iterable[ObjectRef[T]]", **options: Any) -> "list[ObjectRef[T]]":
+def progress[T](refs: "Iterable[ObjectRef[T]]", **options: Any) -> "list[ObjectRef[T]]":
     """Show a progress bar until all refs have a value or an error, and return them as a list in the order given.
 
     Args:
@@ -37,7 +35,7 @@ def progress(refs: "Iterable[ObjectRef[T]]", **options: Any) -> "list[ObjectRef[
     return refs
 
 
-def with_progress(results: Iterator[T], inputs: tuple[Iterable[Any], ...], name: str) -> Iterator[T]:
+def with_progress[T](results: Iterator[T], inputs: tuple[Iterable[Any], ...], name: str) -> Iterator[T]:
     """Yield the results of a `map` over these inputs, showing a progress bar from the first `next`."""
     known = [length for one in inputs if (length := operator.length_hint(one, -1)) >= 0]
     try:

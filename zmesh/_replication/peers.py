@@ -4,11 +4,11 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Generic
+from typing import Any
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
-from zmesh._replication.record import R
+from zmesh._replication.record import ReplicatedRecord
 from zmesh._replication.table import Member, ReplicatedTable
 from zmesh.runtime_context import get_runtime_context
 
@@ -19,7 +19,7 @@ NOT_READY = object()
 _log = logging.getLogger("zmesh.jobs")
 
 
-class Peers(Generic[R]):
+class Peers[R: ReplicatedRecord]:
     """The connections of one table to its peers. Call `send` and `receive` with the lock held.
 
     Args:

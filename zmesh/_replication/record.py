@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, replace
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 PENDING, RUNNING, SUCCEEDED, FAILED, STOPPED = "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "STOPPED"
 # Outcomes, which are the values of `ReplicatedRecord.over`: the work exited or could not start, a user stopped it, or
@@ -130,10 +130,7 @@ class ReplicatedRecord:
         return self.without_payload()
 
 
-R = TypeVar("R", bound=ReplicatedRecord)
-
-
-def merged(first: R, second: R) -> R:
+def merged[R: ReplicatedRecord](first: R, second: R) -> R:
     """Merge two versions of a record. The order is taken from the first."""
     best = max(first, second, key=lambda record: record.rank)
     return replace(best, order=first.order, stop=first.stop or second.stop, deleted=first.deleted or second.deleted)

@@ -10,7 +10,6 @@ be lost, delayed or duplicated.
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
-from typing import Generic
 
 from zmesh._replication.record import (
     CANCELLED,
@@ -21,7 +20,6 @@ from zmesh._replication.record import (
     PENDING,
     RUNNING,
     STOPPED,
-    R,
     ReplicatedRecord,
     Run,
     merged,
@@ -45,7 +43,7 @@ class Member:
 
 
 @dataclass(slots=True)
-class Actions(Generic[R]):
+class Actions[R: ReplicatedRecord]:
     """The effects that one step of a table requests.
 
     Attributes:
@@ -62,7 +60,7 @@ class Actions(Generic[R]):
 
 
 @dataclass(slots=True)
-class SyncReply(Generic[R]):
+class SyncReply[R: ReplicatedRecord]:
     """A host's reply to replicated records.
 
     Attributes:
@@ -74,7 +72,7 @@ class SyncReply(Generic[R]):
     unknown: list[str] = field(default_factory=list)
 
 
-class ReplicatedTable(Generic[R]):
+class ReplicatedTable[R: ReplicatedRecord]:
     """The records of one host. A subclass chooses the hosts on which they run.
 
     Args:

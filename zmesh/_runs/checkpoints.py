@@ -331,7 +331,7 @@ class Checkpoint:
             self._write(Path(partial), _link_or_copy if self.is_lent else shutil.copy2)
             remove_folder(path)
             os.replace(partial, path)
-        except (OSError, ObjectLostError):
+        except OSError, ObjectLostError:
             shutil.rmtree(partial, ignore_errors=True)
             raise
         self._path, self._values, self._storage, self.is_kept, self.is_lent = path, {}, None, True, False

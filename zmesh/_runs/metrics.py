@@ -57,7 +57,7 @@ def plain(value: Any) -> Any:
         return copy(value)
     except RuntimeError:  # a tensor with several elements; the driver's host may have no GPU
         return value.detach().to("cpu", copy=True) if hasattr(value, "detach") else value
-    except (AttributeError, TypeError):  # neither array nor tensor
+    except AttributeError, TypeError:  # neither array nor tensor
         return value
 
 

@@ -79,7 +79,7 @@ class Storage:
                 if error.errno is None:  # s3fs says only "Forbidden"
                     error.args = (f"cannot use {self.url}: {error}",)
                 raise
-            except (OSError, MemoryError):
+            except OSError, MemoryError:
                 raise
             except Exception as error:
                 raise OSError(f"cannot use {self.url}: {type(error).__name__}: {error}") from error

@@ -1,7 +1,7 @@
 """Type aliases and protocols for the public signatures of Tune and Train."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Literal, Protocol
 
 if TYPE_CHECKING:
     import fsspec
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 Mode = Literal["min", "max"]
 Scope = Literal["last", "all", "avg", "last-5-avg", "last-10-avg"]
 PlacementStrategy = Literal["PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD"]
-FileSystem: TypeAlias = "fsspec.AbstractFileSystem | pyarrow.fs.FileSystem"
+type FileSystem = "fsspec.AbstractFileSystem | pyarrow.fs.FileSystem"
 
 
 class TuneCallback(Protocol):

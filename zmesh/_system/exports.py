@@ -131,7 +131,7 @@ def chmod_entry(directory: int, name: bytes, mode: int) -> None:
     """Change the mode of a directory's entry, without following it if it is a symbolic link."""
     try:
         os.chmod(name, mode, dir_fd=directory, follow_symlinks=False)
-    except (NotImplementedError, ValueError):  # it is a link, or glibc is older than 2.32
+    except NotImplementedError, ValueError:  # it is a link, or glibc is older than 2.32
         fd = os.open(name, SEARCH | os.O_NOFOLLOW, dir_fd=directory)
         try:
             os.chmod(f"/proc/self/fd/{fd}", mode)

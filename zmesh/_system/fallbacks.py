@@ -18,7 +18,7 @@ def temporary_file(mode: int = 0o600) -> int:
     """Return the descriptor of a new unlinked file in $TMPDIR or, if that cannot be used, in /tmp."""
     try:
         return create_unlinked(os.environ.get("TMPDIR") or "/tmp", mode)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return create_unlinked("/tmp", mode)
 
 

@@ -103,7 +103,7 @@ class FramedSocket(socket.socket):
     def _receive_piece(self, nbytes: int, ancillary_bytes: int) -> None:
         try:
             # No bytecode runs between receiving and storing, so a KeyboardInterrupt cannot lose a piece.
-            self._pieces.extend(map(super().recvmsg, [nbytes], [ancillary_bytes]))
+            self._pieces.extend(map(super().recvmsg, [nbytes], [ancillary_bytes], strict=False))
         except OSError as error:
             if error.errno != errno.EMSGSIZE:  # too many open files: macOS drops the descriptors and keeps the data
                 raise

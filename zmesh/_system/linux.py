@@ -49,7 +49,7 @@ _F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
 _SEALS = 2 | 4  # F_SEAL_SHRINK | F_SEAL_GROW
 _MEMFD_FLAGS = 1 | 2  # MFD_CLOEXEC | MFD_ALLOW_SEALING
 _PUNCH_HOLE = 1 | 2  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
-_NO_RESERVE, _FIXED = getattr(mmap, "MAP_NORESERVE", 0x4000), 0x10
+_NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)
 _POPULATE_WRITE = 23  # of madvise, from Linux 5.14
 _COPY_ON_WRITE = mmap.MAP_PRIVATE | _NO_RESERVE  # only written pages count as memory
 _PAGES_AT_ONCE = 65_536
@@ -183,16 +183,7 @@ def map_private(fd: int, size: int, offset: int = 0) -> Any:
 
 def _map(fd: int, size: int, offset: int, flags: int) -> mmap.mmap:
     """Map a file without keeping a descriptor for each mapping."""
-    if sys.version_info >= (3, 13):
-        return mmap.mmap(fd, size, flags, offset=offset, trackfd=False)
-    import ctypes
-
-    memory = mmap.mmap(-1, size, flags)  # the file takes its place
-    access = mmap.PROT_READ | mmap.PROT_WRITE
-    arguments = _address(memory, 0), ctypes.c_size_t(size), access, flags | _FIXED, fd, ctypes.c_int64(offset)
-    if _libc().mmap(*arguments) == -1:  # the truncated address of a page is never -1
-        _checked(-1)
-    return memory
+    return mmap.mmap(fd, size, flags, offset=offset, trackfd=False)
 
 
 def _address(memory: Any, start: int) -> Any:
@@ -870,7 +861,7 @@ def running_threads() -> int:
             return int(runnable)
         finally:
             os.close(file)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

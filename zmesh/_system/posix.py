@@ -595,7 +595,7 @@ def _ask(pid: int, method: str, default: Any) -> Any:
 
     try:
         return getattr(psutil.Process(pid), method)()
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return default
 
 

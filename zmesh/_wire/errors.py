@@ -18,5 +18,5 @@ def own_error(packed: bytes) -> str:
     try:
         name, message, *_ = msgpack.unpackb(packed)
         return "" if name.startswith("zmesh.") or "TaskError(" in name else error_line(name, message)
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return ""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from operator import attrgetter
 from types import GenericAlias
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self
 
 from zmesh._base.dataclass import dataclass, fields_of
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
@@ -432,10 +432,9 @@ _NODE_ROWS: tuple[type[Row], ...] = (
     WorkerRuns,
 )
 ROW_CLASSES = {cls.KIND: cls for cls in (*CLIENT_ROWS, *_NODE_ROWS)}
-RowT = TypeVar("RowT", bound=Row)
 
 
-def of_type(cls: type[RowT], rows: Iterable[Row]) -> list[RowT]:
+def of_type[RowT: Row](cls: type[RowT], rows: Iterable[Row]) -> list[RowT]:
     """Return the rows of one class."""
     return [row for row in rows if isinstance(row, cls)]
 

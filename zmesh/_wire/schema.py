@@ -18,14 +18,13 @@ slow down every task.
 from collections.abc import Callable
 from enum import IntEnum
 from types import FunctionType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, dataclass_transform, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, dataclass_transform, get_args, get_origin
 
 from zmesh._base.dataclass import dataclass, fields_of
 from zmesh._wire.constraints import UNIT as UNIT
 from zmesh._wire.ids import ObjectID, PeerID
 
 Check = Callable[[Any], bool]  # returns whether a value is well formed; never raises
-T = TypeVar("T")
 
 # The upper limit on counts of workers, references and items; low enough that their sums still fit in a message.
 COUNT_MAX = 1 << 31
@@ -40,7 +39,7 @@ MESSAGES: dict[int, type[Any]] = {}  # message classes by code, for all messages
 
 
 @dataclass_transform()
-def message(code: int, registry: dict[int, type[Any]] = MESSAGES) -> Callable[[type[T]], type[T]]:
+def message[T](code: int, registry: dict[int, type[Any]] = MESSAGES) -> Callable[[type[T]], type[T]]:
     """Return a decorator that turns a class into a slotted dataclass, and adds it to `registry` under `code`."""
 
     def declare(cls: type[T]) -> type[T]:

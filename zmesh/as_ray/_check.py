@@ -151,7 +151,7 @@ def _keyword(function: str, keyword: str) -> Finding | None:
             return finding
     try:
         parameters = inspect.signature(_look_up(function)[0]).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     if keyword in parameters or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return None

@@ -162,7 +162,7 @@ def unflattened_lookup(flat_key: str, lookup: Any, delimiter: str = "/", **fallb
     try:
         for key in flat_key.split(delimiter):
             lookup = lookup[key if isinstance(lookup, Mapping) else int(key)]
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         if "default" in fallback:
             return fallback["default"]
         raise KeyError(flat_key) from None

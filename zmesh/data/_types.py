@@ -1,7 +1,7 @@
 """Type aliases and keyword options of the public API. Docstrings of the methods describe the options."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict
 
 import numpy as np
 
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from zmesh.data.datasource import FilenameProvider
     from zmesh.data.datatype import DataType
 
-Row: TypeAlias = dict[str, Any]
-NumpyBatch: TypeAlias = dict[str, np.ndarray[Any, Any]]
-NumpyFormat: TypeAlias = Literal["default", "numpy"]
-BatchFormat: TypeAlias = Literal["default", "numpy", "pandas", "pyarrow"] | None
-JoinType: TypeAlias = Literal[
+type Row = dict[str, Any]
+type NumpyBatch = dict[str, np.ndarray[Any, Any]]
+type NumpyFormat = Literal["default", "numpy"]
+type BatchFormat = Literal["default", "numpy", "pandas", "pyarrow"] | None
+type JoinType = Literal[
     "inner", "left_outer", "right_outer", "full_outer", "left_semi", "right_semi", "left_anti", "right_anti"
 ]
-OnError: TypeAlias = Literal["raise", "skip"]
-Compute: TypeAlias = ActorPoolStrategy | TaskPoolStrategy | Literal["actors", "tasks"] | None
-Concurrency: TypeAlias = int | tuple[int, int] | tuple[int, int, int] | None
-TypeLike: TypeAlias = "DataType | pa.DataType | type | str"
-TorchDtypes: TypeAlias = "torch.dtype | dict[str, torch.dtype] | None"
-TorchDevice: TypeAlias = "torch.device | str | int"
+type OnError = Literal["raise", "skip"]
+type Compute = ActorPoolStrategy | TaskPoolStrategy | Literal["actors", "tasks"] | None
+type Concurrency = int | tuple[int, int] | tuple[int, int, int] | None
+type TypeLike = "DataType | pa.DataType | type | str"
+type TorchDtypes = "torch.dtype | dict[str, torch.dtype] | None"
+type TorchDevice = "torch.device | str | int"
 
 
 class CallableObject(Protocol):
@@ -44,14 +44,14 @@ class CallableObject(Protocol):
 
 
 # A function takes a row or a batch, followed by `fn_args` and `fn_kwargs`.
-_Output: TypeAlias = Mapping[str, Any]
-RowFunction: TypeAlias = Callable[..., _Output | Awaitable[_Output]] | type[CallableObject]
-FlatMapFunction: TypeAlias = (
+type _Output = Mapping[str, Any]
+type RowFunction = Callable[..., _Output | Awaitable[_Output]] | type[CallableObject]
+type FlatMapFunction = (
     Callable[..., Iterable[_Output] | Awaitable[Iterable[_Output]] | AsyncIterator[_Output]] | type[CallableObject]
 )
-Predicate: TypeAlias = Callable[..., object]
-_Batches: TypeAlias = "Batch | Iterator[Batch] | Awaitable[Batch] | AsyncIterator[Batch]"
-BatchFunction: TypeAlias = Callable[..., _Batches] | type[CallableObject]
+type Predicate = Callable[..., object]
+type _Batches = "Batch | Iterator[Batch] | Awaitable[Batch] | AsyncIterator[Batch]"
+type BatchFunction = Callable[..., _Batches] | type[CallableObject]
 
 
 class Connection(Protocol):

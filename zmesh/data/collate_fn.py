@@ -1,15 +1,13 @@
 """Base classes that select the batch format for a `collate_fn` of `iter_torch_batches`, as in Ray Data."""
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zmesh.data._types import BatchFormat
 
 __all__ = ["ArrowBatchCollateFn", "CollateFn", "NumpyBatchCollateFn", "PandasBatchCollateFn"]
 
-T = TypeVar("T")
 
-
-class CollateFn(Generic[T]):
+class CollateFn[T]:
     """Converts a batch for `iter_torch_batches`. Derive your own from the Arrow, NumPy or pandas subclass."""
 
     batch_format: BatchFormat = "numpy"

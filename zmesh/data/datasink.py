@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
@@ -23,8 +23,6 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 __all__ = ["Datasink", "WriteContext", "WriteResult"]
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class WriteContext:
@@ -40,7 +38,7 @@ class WriteContext:
 
 
 @dataclass(frozen=True)
-class WriteResult(Generic[T]):
+class WriteResult[T]:
     """The number of rows and bytes that were written, and the value returned by each `write`, in dataset order."""
 
     num_rows: int
@@ -48,7 +46,7 @@ class WriteResult(Generic[T]):
     write_returns: list[T]
 
 
-class Datasink(Generic[T]):
+class Datasink[T]:
     """Base class of destinations for `Dataset.write_datasink`. A subclass implements `write`.
 
     `write` runs in tasks, on a copy of the sink, while the dataset is still being computed. It is called again if its

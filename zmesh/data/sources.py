@@ -12,7 +12,7 @@ from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Unpack
 
 import numpy as np
 import pyarrow as pa
@@ -84,7 +84,6 @@ READ_OPTIONS = (  # consumed by the file readers, as opposed to task options
     "convert_options",
 )
 
-Arguments = ParamSpec("Arguments")
 Listing = tuple[list[File], list[File], int]  # the arguments of a SchemaInference
 PANDAS_NAMES = {"sep": "delimiter", "skiprows": "skip_rows", "dtype": "column_types"}
 HEADER_NAMES = ("header", "has_header")  # of pandas and polars
@@ -99,7 +98,7 @@ class _HuggingFaceDataset(Protocol):
     def with_format(self, format_name: str, /) -> Any: ...
 
 
-def _accepts_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
+def _accepts_parallelism[**Arguments](function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
     """Accept `parallelism=`, Ray's older name of `override_num_blocks`. Its default of -1 is ignored."""
 
     @functools.wraps(function)
@@ -678,7 +677,7 @@ def read_json(
     return recipes.with_listing(dataset, *listing[:2])
 
 
-def _with_default_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
+def _with_default_encoding[**Arguments](function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
     """Pass `encoding=None` if the caller gave none, because cache keys have that argument."""
 
     @functools.wraps(function)

@@ -105,7 +105,7 @@ def as_json(value: Any) -> Any:
         return {"class": f"{value.__module__}:{value.__qualname__}"}
     try:
         return json.loads(json.dumps(value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ABSENT
 
 

@@ -52,7 +52,7 @@ class MetricsLogger:
             raise ConfigError(f'window must be a positive integer, or None as for "lifetime_sum"; got {window!r}')
         try:
             number = float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError(f"the metric {key!r} must be a number; got {value!r}") from None
         self._entries.append(Entry(_path(key), number, reduce, window and int(window)))
 

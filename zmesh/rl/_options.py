@@ -324,7 +324,7 @@ def check(name: str, value: Any, options: Mapping[str, Option]) -> None:
         return
     try:
         is_valid = options[name].check(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         is_valid = False
     if not is_valid:
         raise ConfigError(f"{name} must be {options[name].text}; got {value!r}")

@@ -233,7 +233,7 @@ class EnvRunner:
                 try:
                     rewards[step, env_index] = reward
                     self._totals[env_index] += reward
-                except (TypeError, ValueError):
+                except TypeError, ValueError:
                     raise EnvError(f"{self._location(env_index)}: reward must be a number; got {reward!r}") from None
                 self._lengths[env_index] += 1
                 if self._callbacks is not None:
@@ -282,7 +282,7 @@ class EnvRunner:
         while any(remaining):
             with self._generators, one_thread():
                 fragment = self._sample(policy, EVALUATION_FRAGMENT_STEPS)
-            for episode, (_, env_index) in zip(fragment.episodes, np.argwhere(fragment.ended), strict=True):
+            for episode, (_, env_index) in zip(fragment.episodes, np.argwhere(fragment.ended).tolist(), strict=True):
                 if remaining[env_index]:
                     remaining[env_index] -= 1
                     finished.append(episode)

@@ -83,7 +83,7 @@ def encode_or_absent(value: Any) -> Any:
     """Return `encode(value)`, or ABSENT if that fails."""
     try:
         return encode(value)
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return _checkpoint.ABSENT
 
 

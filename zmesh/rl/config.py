@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, Unpack, cast
 
 from zmesh._base.extras import require
 from zmesh.exceptions import ConfigError
@@ -20,10 +20,7 @@ if TYPE_CHECKING:
     from zmesh.rl.algorithm import Algorithm
 
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
-
-
-def _keeps_omitted(method: _Method) -> _Method:
+def _keeps_omitted[Method: Callable[..., Any]](method: Method) -> Method:
     """Make `learners` use the config's current values for omitted arguments, instead of its signature's defaults."""
 
     @functools.wraps(method)
@@ -31,7 +28,7 @@ def _keeps_omitted(method: _Method) -> _Method:
         omitted = ("num_learners", "num_cpus_per_learner")[len(arguments) :]
         return method(self, *arguments, **{name: getattr(self, name) for name in omitted} | given)
 
-    return cast("_Method", call)
+    return cast("Method", call)
 
 
 # This string is not interned, so that `is` tells it from a "tanh" that a program passes.

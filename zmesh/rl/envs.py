@@ -214,7 +214,7 @@ def _contains(space: Any, value: Any) -> bool:
     if type(space) is spaces.Dict and isinstance(value, dict) and value.keys() == space.spaces.keys():
         return all(_contains(part, value[key]) for key, part in space.spaces.items())
     if type(space) is spaces.Tuple and isinstance(value, tuple | list) and len(value) == len(space):
-        return all(map(_contains, space, value))
+        return all(map(_contains, space, value, strict=False))
     if isinstance(space, spaces.Box) and isinstance(value, np.ndarray) and value.dtype.kind == space.dtype.kind == "f":
         value = value.astype(space.dtype, copy=False)
     return bool(space.contains(value))

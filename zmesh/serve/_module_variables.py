@@ -35,7 +35,7 @@ def _assignments(module: str) -> dict[str, ast.expr]:
     """
     try:
         body = ast.parse(inspect.getsource(sys.modules[module])).body
-    except (KeyError, OSError, SyntaxError, TypeError, ValueError):
+    except KeyError, OSError, SyntaxError, TypeError, ValueError:
         return {}
     changes: Counter[str] = Counter()
     for statement in body:

@@ -1,12 +1,9 @@
 """Keyword arguments and decorators of the public API, for type checkers. It is never imported at run time."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Literal, Protocol, TypedDict, TypeVar, overload
+from typing import Any, Literal, Protocol, TypedDict, overload
 
 from zmesh.serve.config import AutoscalingConfig, LoggingConfig, ProxyLocation
-
-T = TypeVar("T")
-Result = TypeVar("Result", covariant=True)
 
 
 class ReplicaKeywords(TypedDict, total=False):
@@ -62,7 +59,7 @@ class StartKeywords(TypedDict, total=False):
     proxy_location: ProxyLocation | str | None
 
 
-class Batched(Protocol[Result]):
+class Batched[Result](Protocol):
     """A function decorated with `@serve.batch`, which is called with single values."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Result: ...
@@ -74,14 +71,14 @@ class BatchDecorator(Protocol):
     """The result of `serve.batch(...)`."""
 
     @overload
-    def __call__(self, function: Callable[..., Awaitable[Sequence[T]]], /) -> Batched[Coroutine[Any, Any, T]]: ...
+    def __call__[T](self, function: Callable[..., Awaitable[Sequence[T]]], /) -> Batched[Coroutine[Any, Any, T]]: ...
     @overload
-    def __call__(self, function: Callable[..., AsyncIterator[Sequence[T]]], /) -> Batched[AsyncIterator[T]]: ...
+    def __call__[T](self, function: Callable[..., AsyncIterator[Sequence[T]]], /) -> Batched[AsyncIterator[T]]: ...
     @overload
     def __call__(self, function: Callable[..., object], /) -> Batched[Any]: ...
 
 
-class ModelLoader(Protocol[Result]):
+class ModelLoader[Result](Protocol):
     """A function decorated with `@serve.multiplexed`."""
 
     def __call__(self, model_id: str) -> Coroutine[Any, Any, Result]: ...
@@ -91,15 +88,15 @@ class MultiplexDecorator(Protocol):
     """The result of `serve.multiplexed(...)`."""
 
     @overload
-    def __call__(self, function: Callable[..., Awaitable[T]], /) -> ModelLoader[T]: ...
+    def __call__[T](self, function: Callable[..., Awaitable[T]], /) -> ModelLoader[T]: ...
     @overload
-    def __call__(self, function: Callable[..., T], /) -> ModelLoader[T]: ...
+    def __call__[T](self, function: Callable[..., T], /) -> ModelLoader[T]: ...
 
 
 class IngressDecorator(Protocol):
     """The result of `serve.ingress(...)`."""
 
     @overload
-    def __call__(self, cls: type[T]) -> type[T]: ...
+    def __call__[T](self, cls: type[T]) -> type[T]: ...
     @overload
     def __call__(self, cls: None = None) -> type[Any]: ...

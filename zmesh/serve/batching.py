@@ -9,7 +9,7 @@ import functools
 import inspect
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, overload
 
 from zmesh._base.validation import check_integer
 from zmesh.serve import context
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 # one to send the previous response, one to read the request and one to run it. Without this delay, 64 clients formed
 # five small batches.
 IDLE_ITERATIONS = 3
-
-T = TypeVar("T")
 
 
 class PerInstance:
@@ -299,7 +297,7 @@ def _check_options(size: Any, wait_s: Any, concurrency: Any) -> None:
 
 
 @overload
-def batch(
+def batch[T](
     function: Callable[..., Awaitable[Sequence[T]]],
     *,
     max_batch_size: int = ...,

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from zmesh._api import internal
 from zmesh._base.log import warn
@@ -48,8 +48,6 @@ _UNSUPPORTED = {  # {unsupported Ray option: the alternative}
 }
 
 _NUMERIC_ANNOTATION = re.compile(r"\b(int|float)\b")  # matches the annotation of a numeric option
-
-Options = TypeVar("Options")
 
 
 @dataclass(slots=True)
@@ -392,7 +390,7 @@ class DeploymentOptions:
         return scaling.min_replicas if scaling.initial_replicas is None else scaling.initial_replicas
 
 
-def parse(kind: type[Options], given: Mapping[str, Any], what: str, base: Options | None = None) -> Options:
+def parse[Options](kind: type[Options], given: Mapping[str, Any], what: str, base: Options | None = None) -> Options:
     """Create an options object from a dict.
 
     Args:
@@ -442,7 +440,7 @@ def _is_same_value(old: Any, new: Any) -> bool:
     if isinstance(old, dict) and isinstance(new, dict):
         return _is_same_value(list(old.items()), list(new.items()))
     if isinstance(old, list | tuple) and type(old) is type(new):
-        return len(old) == len(new) and all(map(_is_same_value, old, new))
+        return len(old) == len(new) and all(map(_is_same_value, old, new, strict=False))
     with contextlib.suppress(Exception):
         if type(old) is type(new) and (old == new) is True:
             return True

@@ -233,7 +233,7 @@ def is_asgi(target: Any) -> bool:
         return False
     try:
         parameters = inspect.signature(target).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     required = [
         parameter
@@ -344,7 +344,7 @@ def _map_applications(value: Any, convert: Callable[[Application], Any]) -> Any:
         return convert(value)
     if type(value) in (list, tuple):
         parts = [_map_applications(item, convert) for item in value]
-        return value if all(map(operator.is_, parts, value)) else type(value)(parts)
+        return value if all(map(operator.is_, parts, value, strict=False)) else type(value)(parts)
     if type(value) is dict:
         originals = [*value.values()]
         parts = _map_applications(originals, convert)

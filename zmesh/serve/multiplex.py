@@ -5,7 +5,7 @@ import inspect
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from zmesh._base.validation import as_integer
 from zmesh.exceptions import ConfigError
@@ -15,7 +15,6 @@ from zmesh.serve.batching import PerInstance
 if TYPE_CHECKING:
     from zmesh.serve._types import ModelLoader, MultiplexDecorator
 
-T = TypeVar("T")
 _loading: ContextVar["ModelCache | None"] = ContextVar("loading", default=None)  # the cache for which this task loads
 
 
@@ -74,11 +73,11 @@ class _Factory:
 
 
 @overload
-def multiplexed(
+def multiplexed[T](
     function: Callable[..., Awaitable[T]], *, max_num_models_per_replica: int = ...
 ) -> "ModelLoader[T]": ...
 @overload
-def multiplexed(function: Callable[..., T], *, max_num_models_per_replica: int = ...) -> "ModelLoader[T]": ...
+def multiplexed[T](function: Callable[..., T], *, max_num_models_per_replica: int = ...) -> "ModelLoader[T]": ...
 @overload
 def multiplexed(function: None = None, *, max_num_models_per_replica: int = ...) -> "MultiplexDecorator": ...
 def multiplexed(function: Callable[..., Any] | None = None, *, max_num_models_per_replica: int = 3) -> Any:

@@ -1,11 +1,7 @@
 """Collective calls for coordinating ranks. They go through the driver, so use torch.distributed for gradients."""
 
-from typing import TypeVar
-
 from zmesh.train._execution.worker_group import BARRIER
 from zmesh.train.context import current
-
-T = TypeVar("T")
 
 
 def barrier() -> None:
@@ -19,7 +15,7 @@ def barrier() -> None:
         session.collective_call(BARRIER, None)
 
 
-def broadcast_from_rank_zero(data: T) -> T:
+def broadcast_from_rank_zero[T](data: T) -> T:
     """Return rank 0's `data` on every rank. Every rank must call this function.
 
     Example:

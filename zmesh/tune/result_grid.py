@@ -214,7 +214,7 @@ class ResultGrid:
         # In descending lexicographic order, a result can be dominated only by an earlier one.
         front: list[tuple[list[float], Trial]] = []
         for scores, trial in sorted(scored, key=lambda pair: pair[0], reverse=True):
-            if not any(other != scores and all(map(ge, other, scores)) for other, _ in front):
+            if not any(other != scores and all(map(ge, other, scores, strict=False)) for other, _ in front):
                 front.append((scores, trial))
         return [self.result_of(trial) for _, trial in sorted(front, key=lambda pair: pair[1].number)]
 

@@ -16,7 +16,7 @@ from zmesh.tune.reporting import get_context
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from typing import Protocol, TypeAlias
+    from typing import Protocol
 
     class Trainer(Protocol):
         """An object such as a `TorchTrainer`."""
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
             """Return the trainable that runs the trainer."""
             ...
 
-    TrainableLike: TypeAlias = "Callable[[Any], object] | type[Trainable] | Trainer | str"
+    type TrainableLike = "Callable[[Any], object] | type[Trainable] | Trainer | str"
     FixedResources = Mapping[str, float | Mapping[str, float]] | PlacementGroupFactory
     ResourceRequest = FixedResources | Callable[[dict[str, Any]], FixedResources]
 

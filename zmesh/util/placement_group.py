@@ -61,7 +61,7 @@ class PlacementGroup:
             return False
         try:
             api.get(ref)
-        except (PlacementGroupUnschedulableError, TaskPlacementGroupRemovedError):
+        except PlacementGroupUnschedulableError, TaskPlacementGroupRemovedError:
             return False
         return True
 

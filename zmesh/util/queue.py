@@ -2,7 +2,7 @@
 
 import asyncio
 import queue
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._base.own_work import own_work
@@ -12,8 +12,6 @@ from zmesh.exceptions import ConfigError
 from zmesh.remote_function import remote
 
 __all__ = ["Empty", "Full", "Queue"]
-
-T = TypeVar("T")
 
 
 class Empty(queue.Empty):
@@ -39,7 +37,7 @@ class _QueueActor:
                 self._queue.put_nowait(item)
             else:
                 await asyncio.wait_for(self._queue.put(item), timeout)
-        except (asyncio.QueueFull, TimeoutError):
+        except asyncio.QueueFull, TimeoutError:
             return False
         return True
 
@@ -49,7 +47,7 @@ class _QueueActor:
             if timeout == 0:
                 return True, self._queue.get_nowait()
             return True, await asyncio.wait_for(self._queue.get(), timeout)
-        except (asyncio.QueueEmpty, TimeoutError):
+        except asyncio.QueueEmpty, TimeoutError:
             return False, None
 
     async def put_batch(self, items: list[Any]) -> bool:
@@ -82,7 +80,7 @@ def _seconds(block: bool, timeout: float | None) -> float | None:
     return timeout if block else 0
 
 
-class Queue(Generic[T]):
+class Queue[T]:
     """A mesh-wide first-in, first-out queue that can be passed to tasks and actors. Thread-safe.
 
     Its methods raise `zmesh.util.queue.Empty` and `Full`, which are subclasses of the standard library's exceptions.

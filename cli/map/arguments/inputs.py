@@ -9,7 +9,7 @@ import re
 import select
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.plural import plural
@@ -27,7 +27,6 @@ TRIMMED: dict[str, Callable[[str], str]] = {  # the trimming function for each v
 }
 
 Record = list[str]
-T = TypeVar("T")
 
 
 @dataclass(slots=True, frozen=True)
@@ -65,7 +64,7 @@ class Inputs:
 
 
 @contextlib.contextmanager
-def until_invalid(items: Iterator[T]) -> Iterator[Iterator[T]]:
+def until_invalid[T](items: Iterator[T]) -> Iterator[Iterator[T]]:
     """End the input at an error, and raise that after the block, so that the jobs which have started can finish."""
     errors: list[ConfigError] = []
 
@@ -327,5 +326,5 @@ def _would_block(file: Any) -> bool:
     try:
         readable, _, _ = select.select([file], [], [], 0)
         return not readable
-    except (OSError, ValueError):  # the stream has no file descriptor
+    except OSError, ValueError:  # the stream has no file descriptor
         return False

@@ -93,7 +93,7 @@ def _drop_torn_line(path: str) -> None:
 def closing_on_error(file: IO[str]) -> Iterator[None]:
     """If an OSError occurs, close the file and add the file's path to the error.
 
-    If the file stayed open, Python 3.13 would report the error again at exit.
+    If the file stayed open, Python would report the error again at exit.
     """
     try:
         with errors_with_path(file.name):

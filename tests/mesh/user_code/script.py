@@ -70,7 +70,7 @@ class Data:
     b: list[int] = field(default_factory=list)
 
 
-class Box(typing.Generic[T]):
+class Box(typing.Generic[T]):  # noqa: UP046
     __slots__ = ("value",)
 
     def __init__(self, value: T) -> None:

@@ -187,8 +187,8 @@ def test_calls_run_once_if_their_worker_dies_while_they_are_withdrawn(tmp_path, 
 
 
 def test_map_yields_results_and_errors_in_input_order(pool: zmesh.Executor) -> None:
-    assert list(pool.map(pow, range(40), range(40))) == list(map(pow, range(40), range(40)))
-    assert list(pool.map(pow, range(40), range(40), chunksize=7)) == list(map(pow, range(40), range(40)))
+    assert list(pool.map(pow, range(40), range(40))) == list(map(pow, range(40), range(40), strict=False))
+    assert list(pool.map(pow, range(40), range(40), chunksize=7)) == list(map(pow, range(40), range(40), strict=False))
     results = pool.map(divmod, [1, 1, 1], [2, 0, 5])
     assert next(results) == (0, 1)
     with pytest.raises(ZeroDivisionError):

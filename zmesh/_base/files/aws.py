@@ -66,7 +66,7 @@ def _read_endpoint(path: str, name: str, modified_ns: int) -> str:
     config = configparser.RawConfigParser(strict=False)
     try:
         config.read(path)
-    except (configparser.Error, ValueError):  # the client reports it
+    except configparser.Error, ValueError:  # the client reports it
         return ""
     profile = f"profile {name}" if name != "default" or "profile default" in config else name
     service = config.get(f"services {config.get(profile, 'services', fallback='')}", "s3", fallback="")
@@ -99,7 +99,7 @@ def _accepts_connections(endpoint: str) -> bool:
         url = urlsplit(endpoint if "://" in endpoint else f"https://{endpoint}")
         port = url.port or (80 if url.scheme == "http" else 443)
         socket.create_connection((url.hostname, port), CONNECT_TIMEOUT_S).close()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -10,7 +10,7 @@ from pathlib import Path
 def _mode(path: str | os.PathLike[str]) -> int:
     try:
         return os.stat(path).st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return 0
 
 
@@ -31,7 +31,7 @@ def files_below(folder: str | os.PathLike[str], *, follow_links: bool = False) -
     """
     try:
         entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return
     for entry in entries:
         if entry.is_symlink() and _is_broken_or_cyclic(Path(entry.path)):

@@ -58,7 +58,7 @@ def details(filesystem: Any, path: str) -> dict[str, Any] | None:
     """Return the details of a file or directory, or None if it does not exist."""
     try:
         return dict(filesystem.info(path))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 
@@ -79,7 +79,7 @@ def list_tree(filesystem: Any, path: str, *, recursive: bool = True) -> dict[str
     try:
         listed = filesystem.find(path, withdirs=True, detail=True) if is_one_request else {}
         listed = listed or {entry["name"]: entry for entry in filesystem.ls(path, detail=True)}
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     entries = {}
     for name, entry in listed.items():

@@ -13,13 +13,11 @@ import os
 import pickle
 import threading
 import time
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh._base.files import aws
 from zmesh._base.files.locations import resolve_arrow, resolve_fsspec
 from zmesh._base.urls import join, split_url
-
-T = TypeVar("T")
 
 TIMEOUT_S = 30.0
 POLL_S = 0.2
@@ -108,7 +106,7 @@ class _Marker:
             (self._files.delete_file if self._is_arrow else self._files.rm_file)(self._path)
 
 
-def redirected(client: T) -> T:
+def redirected[T](client: T) -> T:
     """Return a client of Arrow, s3fs or deltalake, or a copy with this host's endpoint if it needs that.
 
     None of them can change its endpoint, but each pickles it as a string.
@@ -118,7 +116,7 @@ def redirected(client: T) -> T:
     pickler = _EndpointPickler(stream := io.BytesIO())
     try:
         pickler.dump(client)
-    except (pickle.PicklingError, AttributeError, TypeError):  # a filesystem of the user's
+    except pickle.PicklingError, AttributeError, TypeError:  # a filesystem of the user's
         return client
     return _load(stream.getvalue(), aws.own_endpoint()) if pickler.has_endpoint and aws.is_cut_off() else client
 

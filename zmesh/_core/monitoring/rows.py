@@ -16,7 +16,6 @@ from zmesh._wire.rows import (
     PendingGroup,
     PendingTask,
     Row,
-    RowT,
     WorkerRuns,
     run_at,
 )
@@ -42,7 +41,7 @@ def merge(rows: Iterable[Row], limit: int) -> tuple[list[Row], int]:
     return merged, more
 
 
-def _truncate(rows: list[RowT], limit: int) -> tuple[list[RowT], int]:
+def _truncate[RowT: Row](rows: list[RowT], limit: int) -> tuple[list[RowT], int]:
     return rows[:limit], max(0, len(rows) - limit)
 
 

@@ -132,7 +132,9 @@ class WaitingShapes:
         minimal: list[ShapeKey] = []
         for key in family.by_size:
             if not (
-                minimal and all(map(tuple.__le__, minimal[-1], key)) and not family.queues[minimal[-1]].request.avoid
+                minimal
+                and all(map(tuple.__le__, minimal[-1], key, strict=False))
+                and not family.queues[minimal[-1]].request.avoid
             ):
                 minimal.append(key)
         start = bisect.bisect_right(minimal, family.in_turn[-1]) if family.in_turn else 0

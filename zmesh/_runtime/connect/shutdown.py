@@ -4,7 +4,6 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic
-from typing import TypeVar
 
 from zmesh._base.log import warn
 from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
@@ -24,8 +23,6 @@ ACTORS_END_S = 5.0  # actors get this long to finish their calls, and the same t
 CTRL_C_TIMEOUT_S = 0.5
 REPLY_TIMEOUT_S = 1.0  # how long to wait for the node to confirm that all workers have exited
 WRITES_CHECK_S = 1.0  # how often to ask which shared files the remaining hosts are writing
-
-T = TypeVar("T", bound=Entry)
 
 
 def end_work(session: Session, other_nodes: Collection[NodeID]) -> None:
@@ -70,7 +67,7 @@ def _end_actors(session: Session) -> None:
         kill(late)
 
 
-def _wait_until(session: Session, deadline: float, begin: Callable[[], Sequence[T]]) -> list[T]:
+def _wait_until[T: Entry](session: Session, deadline: float, begin: Callable[[], Sequence[T]]) -> list[T]:
     """Call `begin` under the reactor's lock, and wait for the objects that it returns.
 
     Return the objects that are still pending at the deadline.

@@ -257,7 +257,7 @@ def _is_complete(entry: str, manifest: str) -> bool:
     try:
         with open(manifest, encoding="utf-8") as file:
             return os.path.isdir(entry) and all(os.path.lexists(entry + name) for name in json.load(file))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return False
 
 

@@ -87,7 +87,7 @@ def read_record(copy: str) -> Record:
         root = fields["root"]
         files = {name: (digest, Metadata(*metadata)) for name, (digest, metadata) in fields["files"].items()}
         return Record(root, fields.get("base", root), fields.get("tops", {root: False}), fields["directories"], files)
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return Record()
 
 

@@ -143,7 +143,7 @@ class Selection:
             self._rules[key] = Exclusions(key[0], (), self._excludes if key[1] else (), gitignore=key[1])
         try:
             return self._rules[key].excludes(os.path.relpath(path, key[0]))
-        except (OSError, ConfigError):
+        except OSError, ConfigError:
             return True
 
 

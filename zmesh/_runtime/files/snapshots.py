@@ -110,7 +110,7 @@ class Snapshotter:
     def _parts_of(self, root: str, layout: Layout) -> Iterator[_Part]:
         try:
             paths = self._entries(root)
-        except (OSError, ConfigError):
+        except OSError, ConfigError:
             layout.omitted[root] = True, UNREADABLE
             return
         if paths is None:
@@ -124,7 +124,7 @@ class Snapshotter:
                 path = pending.pop()
                 try:
                     pending += self._add(path, part, ignored, root)
-                except (OSError, ConfigError):
+                except OSError, ConfigError:
                     part.layout.omitted[path] = os.path.isdir(path), UNREADABLE
             yield part
 

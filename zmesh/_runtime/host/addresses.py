@@ -119,7 +119,7 @@ def _numeric(name: str, port: int) -> list[str]:
     """Return the distinct IP addresses of a host name, IPv4 first; [] if the name is unknown."""
     try:
         ips = [str(ip) for *_, (ip, *_rest) in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return sorted(dict.fromkeys(ips), key=lambda ip: ":" in ip)
 

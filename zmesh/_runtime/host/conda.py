@@ -44,7 +44,7 @@ def activated(variables: Mapping[str, str]) -> dict[str, str]:
     try:
         shell = subprocess.run(command, env=variables, input=b"", capture_output=True, timeout=ACTIVATION_TIMEOUT_S)
         return dict(json.loads(shell.stdout))
-    except (ValueError, subprocess.TimeoutExpired):
+    except ValueError, subprocess.TimeoutExpired:
         raise ConfigError(
             f"a script in {prefix}/etc/conda/activate.d has failed: activate the environment before you start the node"
         ) from None

@@ -12,6 +12,7 @@ As in Python itself, several signals of one number may result in one call.
 
 import _signal  # type: ignore[import-not-found]  # typeshed lacks it
 import _thread
+import opcode
 import os
 import signal
 import sys
@@ -36,13 +37,8 @@ _CATCHING_PACKAGES = (
     *(f"zmesh._runtime.{name}" for name in ("values", "store", "program", "output", "reactor.spinning")),
 )
 
-# The bytecode instruction that looks up `__enter__` just before it is called. Before Python 3.14, a single instruction
-# does both the lookup and the call.
-_LOAD_ENTER: bytes | None = None
-if sys.version_info >= (3, 14):
-    import opcode
-
-    _LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opcode.opmap else None
+# The bytecode instruction that looks up `__enter__` just before it is called.
+_LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0))
 
 
 class _Deferred(NamedTuple):
@@ -219,13 +215,13 @@ def _is_finalizing() -> bool:
 
 
 def _is_entering() -> bool:
-    """Return whether zmesh is entering a `with` block on Python 3.14.
+    """Return whether zmesh is entering a `with` block.
 
-    In that version, a handler can run after `with lock:` has acquired the lock, but before the body of the statement
-    has begun. If the handler raises, the lock stays acquired.
+    A handler can run after `with lock:` has acquired the lock, but before the body of the statement has begun.
+    If the handler raises, the lock stays acquired.
     """
     callee = ""
-    for frame in _stack() if _LOAD_ENTER else ():
+    for frame in _stack():
         is_ours = _module_of(frame).startswith("zmesh.") and callee != "__enter__"
         if is_ours and frame.f_code.co_code[frame.f_lasti - 2 : frame.f_lasti] == _LOAD_ENTER:
             return True

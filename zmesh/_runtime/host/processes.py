@@ -11,7 +11,7 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from time import monotonic, time
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from zmesh import _system, exceptions
 from zmesh._options.variables import HASH_SEED, without_launcher
@@ -44,7 +44,7 @@ _BOOT_DASHBOARD = "import sys; sys.path[:] = {path!r}; from zmesh._dashboard.chi
 if TYPE_CHECKING:
     import subprocess  # imported lazily, because most programs use a running node
 
-Child: TypeAlias = "subprocess.Popen[bytes]"
+type Child = "subprocess.Popen[bytes]"
 
 # The modules that a private node preloads in its workers. zmesh's libraries add theirs when this program imports them.
 libraries: list[str] = []

@@ -308,7 +308,7 @@ def _record(path: str) -> dict[str, Any] | None:
         with open(os.path.join(path, "node.json")) as file:
             record: dict[str, Any] = json.load(file)
             return record
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

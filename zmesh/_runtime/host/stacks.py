@@ -12,7 +12,6 @@ import faulthandler
 import os
 import re
 import signal
-import sys
 import time
 from typing import BinaryIO
 
@@ -31,11 +30,9 @@ def listen(run_dir: RunDir) -> None:
     global _file
     _file = os.open(run_dir.stacks_path(), os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     faulthandler.register(_system.STACK_SIGNAL, _file, all_threads=True, chain=False)
-    # Omit the C stack that Python 3.14 adds. A crash error includes only the last 4 KiB of stderr, so the C stack would
-    # displace the Python stack.
-    options = {"c_stack": False} if sys.version_info >= (3, 14) else {}
+    # A crash error includes only the last 4 KiB of stderr, so the C stack would displace the Python stack.
     # Pass descriptor 2 rather than sys.stderr, so that each forked process writes to its own stderr.
-    faulthandler.enable(2, all_threads=False, **options)
+    faulthandler.enable(2, all_threads=False, c_stack=False)
 
 
 def start_thread() -> None:

@@ -11,14 +11,13 @@ methods.
 import contextlib
 import os
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh import _system
 
 ITEMS_MAX = 6  # maximum number of items logged per list or dict
 TEXT_MAX = 400  # longer log lines are truncated to this many characters
 
-Core = TypeVar("Core")
 
 _enabled = os.environ.get("ZMESH_LOG") == "debug"
 
@@ -50,7 +49,7 @@ def effects(role: str) -> list[Any]:
     return _Effects(role) if _enabled else []
 
 
-def follow(core: Core, role: str) -> Core:
+def follow[Core](core: Core, role: str) -> Core:
     """Return the state machine `core`. If tracing is enabled, first patch it to log each received message."""
     if _enabled:
         # `Core` is an unbounded type variable, but every state machine has a `receive` method.

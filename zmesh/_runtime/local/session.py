@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from time import monotonic, sleep
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh._base.log import warn
 from zmesh._core import effects as fx
@@ -42,8 +42,6 @@ from zmesh.exceptions import LocalProtocolError, TaskError
 POLL_INTERVAL_S = 0.001
 STUCK_S = 2.0  # a wait that can never finish raises an error after this time
 AHEAD_MAX = 100  # a generator task pauses after this many unread items, because it may be infinite
-
-T = TypeVar("T")
 
 
 class LocalReactor(Reactor):
@@ -166,7 +164,7 @@ class LocalSession(Session):
         actor.own.refs += 1
         return actor.own
 
-    def drive(self, future: "Future[T]") -> "Future[T]":
+    def drive[T](self, future: "Future[T]") -> "Future[T]":
         """Run pending tasks so that a future can complete, and return the future.
 
         If the driver has a running event loop, that loop keeps polling for runnable tasks until the future is done.

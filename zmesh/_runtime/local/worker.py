@@ -218,8 +218,7 @@ class LocalActor(ActorProcess):
 
     def run_until_exit(self, definition: ActorDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
         """Construct the actor and return at once. The mesh runs its method calls later, through `take`."""
-        # Python 3.14 deprecates `get_event_loop_policy`, so use its private equivalent where that exists.
-        policy: Any = getattr(asyncio.events, "_get_event_loop_policy", asyncio.get_event_loop_policy)()
+        policy = vars(asyncio.events)["_get_event_loop_policy"]()  # the public function is deprecated
         before = getattr(policy._local, "_loop", None)  # `get_event_loop()` would create a loop if none is set
         try:
             return self.construct(definition, args, kwargs) or UNFINISHED

@@ -73,7 +73,7 @@ class _Session:
 def as_bdb_quit(error: BaseException) -> BaseException:
     """Convert a SystemExit raised by pdb to BdbQuit, and return any other error unchanged.
 
-    Since Python 3.14, pdb raises SystemExit when the user quits.
+    pdb raises SystemExit when the user quits.
     """
     entry = error.__traceback__ if isinstance(error, SystemExit) else None
     while entry is not None and entry.tb_next is not None:
@@ -138,7 +138,7 @@ class Debugger:
         session.write("".join(traceback.format_exception(type(error), error, entry)))
         debugger.reset()
         try:
-            with contextlib.suppress(SystemExit):  # since Python 3.14, `q` raises that
+            with contextlib.suppress(SystemExit):  # `q` raises that
                 debugger.interaction(None, entry)
         finally:
             sys.settrace(None)

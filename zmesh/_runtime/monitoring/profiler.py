@@ -79,10 +79,7 @@ class _Clocks:
         used_s = {}
         for thread in threading.enumerate():
             if thread is not threading.current_thread() and thread.ident and thread.native_id:
-                # Before Python 3.13, the main thread of a forked process has its parent's `native_id`.
-                now_s = _system.thread_cpu_seconds(
-                    os.getpid() if thread is threading.main_thread() else thread.native_id
-                )
+                now_s = _system.thread_cpu_seconds(thread.native_id)
                 if now_s is None:
                     used_s[thread.ident] = SAMPLE_INTERVAL_S
                 else:

@@ -215,7 +215,7 @@ class Keyring:
             )
         except ConfigError:
             raise
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             text = (
                 f"{path} is damaged or not a keyring of zmesh: import the key again with `zmesh key import --force`, "
                 "or remove the file and create a new key"
@@ -363,6 +363,6 @@ class Keyring:
             cluster, keys = json.loads(data)
             imported = tuple(Key(Secret(bytes.fromhex(secret)), str(created)) for secret, created in keys)
             return cls(path, bytes.fromhex(cluster), imported)._checked()
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             text = f"this is not a key: a key is one line that begins with {_TEXT}, as `zmesh key export` prints it"
             raise ConfigError(text) from None

@@ -173,7 +173,7 @@ class Printer:
         try:
             poll = select.poll()
             poll.register(stream.fileno(), select.POLLOUT)
-        except (AttributeError, OSError, ValueError):  # the stream has no descriptor, as when a test captures it
+        except AttributeError, OSError, ValueError:  # the stream has no descriptor, as when a test captures it
             _write(stream, text)
             return
         size = 1 if text.isascii() else _CHARACTER_BYTES_MAX

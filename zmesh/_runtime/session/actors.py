@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.own_work import OWN, SERVICE
 from zmesh._core.actors.outgoing import SENT_MAX
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 KILLED_MAX = 1000
 # How many times to retry registering a name that a dead actor or placement group still holds (about 12 s in total).
 NAME_ATTEMPTS_MAX = 150
-
-T = TypeVar("T")
 
 
 class Actors:
@@ -63,7 +61,7 @@ class Actors:
         """Choose whether this thread's event loop sends actor calls at the end of each iteration, or immediately."""
         self._event_loop_thread = threading.get_ident() if enabled else None
 
-    def create(
+    def create[T](
         self,
         spec: Spec,
         args: tuple[Any, ...],
@@ -90,7 +88,7 @@ class Actors:
             core.submission.start_actor(handle, now)
             return wrap(handle)
 
-    def create_named(
+    def create_named[T](
         self,
         spec: Spec,
         args: tuple[Any, ...],

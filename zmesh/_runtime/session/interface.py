@@ -7,7 +7,7 @@ on `Session`, so imports in this package run in one direction. The implementing 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from zmesh._core.records import Entry, Handle, Inputs, Spec, Task
 from zmesh._core.roles.client import ClientCore
@@ -21,7 +21,7 @@ from zmesh._runtime.values.state import ClassVersions
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import Shape
 
-Ref: TypeAlias = Any  # stands for ObjectRef, which cannot be imported here without a cycle
+type Ref = Any  # stands for ObjectRef, which cannot be imported here without a cycle
 
 
 class ValuesInterface(Protocol):

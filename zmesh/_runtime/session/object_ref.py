@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Generator, Iterator
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.values.state import ClassVersions
 
-T = TypeVar("T", covariant=True)  # covariant, so an ObjectRef[int] is also an ObjectRef[object]
-Item = TypeVar("Item")
 
 ANY_CLASS: "ClassVersions" = {None: b""}  # it is unknown which classes an object contains; see class_updates.py
 
@@ -28,7 +26,7 @@ class ActorExit(SystemExit):  # asyncio tasks let a SystemExit propagate out of 
 
 
 @has_ray_attributes("_on_completed")
-class ObjectRef(Generic[T]):
+class ObjectRef[T]:
     """A reference to an object that exists or will exist. `zmesh.get(ref)` returns its value. Thread-safe.
 
     A ref passed as a task argument is replaced by its value. A ref nested in a list or object stays a ref. Refs are
@@ -142,9 +140,9 @@ class ObjectRef(Generic[T]):
     if TYPE_CHECKING:
         # Calling a generator task returns an ObjectRefGenerator, but type checkers infer ObjectRef[Iterator]. These
         # stubs make type checkers accept iteration over that type.
-        def __iter__(self: "ObjectRef[Iterator[Item]]") -> "Iterator[ObjectRef[Item]]": ...
-        def __next__(self: "ObjectRef[Iterator[Item]]") -> "ObjectRef[Item]": ...
-        def __aiter__(self: "ObjectRef[Iterator[Item]]") -> "AsyncIterator[ObjectRef[Item]]": ...
+        def __iter__[Item](self: "ObjectRef[Iterator[Item]]") -> "Iterator[ObjectRef[Item]]": ...
+        def __next__[Item](self: "ObjectRef[Iterator[Item]]") -> "ObjectRef[Item]": ...
+        def __aiter__[Item](self: "ObjectRef[Iterator[Item]]") -> "AsyncIterator[ObjectRef[Item]]": ...
 
     def __repr__(self) -> str:
         return f"ObjectRef({self.hex()})"

@@ -175,7 +175,7 @@ class RepeatedArguments:
             return {}
         try:
             stored = serialization.split_packed(self._session.store.view(segment, nbytes, lambda: None))
-        except (StoreFullError, ObjectLostError):  # it was spilled, and cannot be read now
+        except StoreFullError, ObjectLostError:  # it was spilled, and cannot be read now
             return {}
         equal: dict[Place, Place] = {}  # by the place in the base, since two arrays must not share their memory
         equal_bytes = 0

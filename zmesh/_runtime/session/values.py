@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from types import MethodType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.lazy import lazy_attribute
 from zmesh._base.log import warn
@@ -42,8 +42,6 @@ if TYPE_CHECKING:
 # Before a value of this size is stored, the objects whose refs or arrays were just deleted are freed. The value can
 # then reuse their memory, which is several times faster than filling new pages.
 REUSE_BYTES_MIN = 1 << 20
-
-T = TypeVar("T")
 
 
 class _Reading(threading.local):
@@ -492,7 +490,7 @@ class Values:
         with self._reactor.lock:
             return self._borrow(oid)
 
-    def borrow_as(self, cls: Callable[..., T], oid: bytes, *arguments: Any) -> T:
+    def borrow_as[T](self, cls: Callable[..., T], oid: bytes, *arguments: Any) -> T:
         """Like `borrow`, but return a ref or handle of class `cls`, which owns the reference from the start."""
         with self._reactor.lock:
             return cls(self._borrow(oid), self._session, *arguments)

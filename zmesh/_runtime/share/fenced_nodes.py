@@ -214,7 +214,7 @@ class FencedNodes:
         (size,) = request.fields("=16xI")
         try:
             version, files = msgpack.unpackb(request.body[len(request.body) - size :])
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise error_of(errno.EINVAL) from None
         await self._covers.update(version, files)
         return struct.pack("=I4x", size)

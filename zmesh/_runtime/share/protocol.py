@@ -206,6 +206,8 @@ def decode(frame: bytes, schema: Schema) -> list[list[Any]]:
         if not isinstance(message, list) or not message or type(message[0]) is not str or message[0] not in schema:
             raise ValueError("a message is unknown")
         types = schema[message[0]]
-        if len(message) != len(types) + 1 or not all(map(operator.contains, types, map(type, message[1:]))):
+        if len(message) != len(types) + 1 or not all(
+            map(operator.contains, types, map(type, message[1:]), strict=False)
+        ):
             raise ValueError(f"a field of {message[0]} is missing, surplus or of the wrong type")
     return messages

@@ -231,7 +231,7 @@ def is_project(path: str) -> bool:
     try:
         path, real = _resolve("", path)
         status = os.stat(real)
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return False
     if status.st_mode & stat.S_IWOTH or real in _SYSTEM or any(is_below(real, top) for top in _SYSTEM_TREES):
         return False

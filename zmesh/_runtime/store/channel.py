@@ -8,7 +8,7 @@ import struct
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
@@ -24,7 +24,6 @@ CHANNEL_TIMEOUT_S = 60.0  # a node that does not reply within this time is consi
 _MESSAGE_BYTES_MAX = 64 * 1024
 _SEGMENTS_MAX = 2048  # the maximum number of segments per message; each takes up to 19 bytes
 
-T = TypeVar("T")
 RawReply = tuple[list[Any], list[int]]  # (fields, descriptors); protocol.py decodes the fields
 
 
@@ -150,7 +149,7 @@ class Channel:
             with contextlib.suppress(OSError):
                 self.socket.send(protocol.encode_request(0, notice))
 
-    def notify_in_batches(self, notice_type: Callable[[list[T]], protocol.Notice], segments: list[T]) -> None:
+    def notify_in_batches[T](self, notice_type: Callable[[list[T]], protocol.Notice], segments: list[T]) -> None:
         """Send a list of segments in one-way messages of at most _SEGMENTS_MAX each. An empty list sends nothing."""
         for start in range(0, len(segments), _SEGMENTS_MAX):
             self.notify(notice_type(segments[start : start + _SEGMENTS_MAX]))

@@ -450,7 +450,7 @@ class Store:
         # is deleted.
         weakref.finalize(base, _unpin, mapping, release, os.getpid()).atexit = False
         # NumPy's type stubs do not declare that an array supports the buffer protocol.
-        view = memoryview(base)[:nbytes]  # type: ignore[arg-type]
+        view = memoryview(base)[:nbytes]
         return memoryview(bytearray(view)) if view.readonly and nbytes <= WRITABLE_BYTES_MAX else view
 
     def copy(self, segment: int, nbytes: int) -> memoryview | None:

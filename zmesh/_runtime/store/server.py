@@ -388,7 +388,7 @@ class SegmentServer:
             if data and not flags & socket.MSG_TRUNC:
                 self._serve(connection, data, fds)
                 return
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             pass  # the request is invalid, or the client has exited or does not read its replies
         finally:
             for passed in fds:
@@ -417,7 +417,7 @@ class SegmentServer:
         self.accept_error = ""
         try:
             client, _ = self._listener.accept()
-        except (BlockingIOError, ConnectionError):  # the client has exited
+        except BlockingIOError, ConnectionError:  # the client has exited
             return
         except OSError as error:
             self.accept_error = str(error)

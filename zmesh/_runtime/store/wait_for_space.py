@@ -7,7 +7,6 @@ no space therefore releases all its arguments, and retries after a random pause.
 import random
 from collections.abc import Callable
 from time import monotonic, sleep
-from typing import TypeVar
 
 from zmesh.exceptions import StoreFullError, TaskError
 
@@ -15,10 +14,8 @@ from zmesh.exceptions import StoreFullError, TaskError
 SPACE_TIMEOUT_S = 4.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.4
 
-T = TypeVar("T")
 
-
-def retry_while_full(attempt: Callable[[], T]) -> T:
+def retry_while_full[T](attempt: Callable[[], T]) -> T:
     """Return the result of `attempt`, retrying for up to SPACE_TIMEOUT_S while it raises StoreFullError.
 
     Args:

@@ -19,7 +19,7 @@ def names_in(function: types.FunctionType) -> list[str]:
     """Return the names in the string annotations of a function, and of the functions that its body defines."""
     try:
         own = list(function.__annotations__.values())
-    except NameError:  # Python 3.14 evaluates annotations on access
+    except NameError:  # annotations are evaluated on access
         own = []
     return [name for annotation in (*own, *_nested_annotations(function.__code__)) for name in _names_of(annotation)]
 
@@ -70,7 +70,7 @@ def _loaded_constants(code: types.CodeType) -> Iterator[object]:
         constant = instruction.argval if instruction.opname == "LOAD_CONST" else None
         if isinstance(constant, tuple):
             yield from constant
-        elif isinstance(constant, types.CodeType) and constant.co_name == "__annotate__":  # Python 3.14
+        elif isinstance(constant, types.CodeType) and constant.co_name == "__annotate__":
             yield from _loaded_constants(constant)
         elif instruction.opname != "EXTENDED_ARG":
             yield constant
@@ -82,7 +82,7 @@ def _names_of(annotation: object) -> Iterator[str]:
     if isinstance(annotation, str):
         try:
             tree = ast.parse(annotation.strip(), mode="eval")
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             return
         yield from (node.id for node in ast.walk(tree) if isinstance(node, ast.Name))
         yield from _quoted_names(tree)

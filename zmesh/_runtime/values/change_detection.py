@@ -200,9 +200,9 @@ class CapturedGlobals:
         for read, before in self._readings:
             try:
                 now = read()
-                if len(now) != len(before) or not all(map(operator.is_, now, before)):
+                if len(now) != len(before) or not all(map(operator.is_, now, before, strict=False)):
                     return True
-            except (ValueError, RuntimeError):  # a variable was deleted, or another thread is changing a class
+            except ValueError, RuntimeError:  # a variable was deleted, or another thread is changing a class
                 return True
         for snapshot in self._snapshots:
             if snapshot.changed(exactly):

@@ -60,7 +60,7 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
     PROCESS.by_value_classes[cls] = identity
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
-    # This attribute, new in Python 3.14, cannot be sent because it refers to the namespace of the class body.
+    # This attribute cannot be sent because it refers to the namespace of the class body.
     attributes.pop("__annotate_func__", None)
     attributes.pop("__slotnames__", None)  # pickling an instance adds this cache, which is no change of the class
     if issubclass(cls, enum.Enum):

@@ -7,13 +7,11 @@ process. Before a remote function runs, `install` therefore swaps in that functi
 
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh._runtime.values import classes, main_module
 from zmesh._runtime.values.state import CAPSULES_MAX, PROCESS, THREAD, Table
 from zmesh._runtime.values.state import Definitions as Definitions
-
-T = TypeVar("T")
 
 
 def install(definitions: Definitions) -> None:
@@ -36,7 +34,7 @@ def _acquire(definitions: Definitions, cls: type[Any], attributes: dict[str, Any
     classes.set_attributes(cls, attributes, replace=definitions.is_private)
 
 
-def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
+def load[T](read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
     """Call `read` to unpickle a value. Return the value and the definitions it loaded. Thread-safe; runs user code."""
     definitions = Definitions(is_private=is_private)
     with THREAD.using(loading=definitions):

@@ -10,7 +10,7 @@ import itertools
 import math
 import pickle
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh._core.objects.variables import Variable, Version
 from zmesh._runtime.values import classes, definitions, main_module, versions
@@ -20,7 +20,6 @@ from zmesh._runtime.values.updates import ClassUpdate
 from zmesh._runtime.values.versions import UNDEFINED, Manifest, Scope
 from zmesh.exceptions import SerializationError
 
-T = TypeVar("T")
 _DISCARDED = (
     "the script has modified `%s` in place after a task or actor changed its own copy, so one of the changes would be "
     "lost. Assign a new object to replace that copy, or use two variables"
@@ -38,7 +37,7 @@ def receive(value: Any, loaded: dict[type[Any], tuple[Any, Any]], manifest: Mani
             merge(source, value)
 
 
-def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *arguments: Any) -> T:
+def with_updates[T](updates: Mapping[str, ClassUpdate], read: Callable[..., T], *arguments: Any) -> T:
     """Call `read` to unpickle a stored value, and apply the `updates` of its classes, which are listed by identity."""
     seen = {} if THREAD.loaded is None else THREAD.loaded
     with THREAD.using(updates=updates, loaded=seen):

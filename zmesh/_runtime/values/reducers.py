@@ -174,7 +174,7 @@ def open_temporary(name: str, mode: str, encoding: str | None, position: int) ->
 
 
 def make_cached_property(function: Any, name: str | None) -> Any:
-    """Recreate a cached_property. Before Python 3.12, the original contains a lock and cannot be pickled."""
+    """Recreate a cached_property. Stored pickles name this function."""
     lazy = functools.cached_property(function)
     lazy.attrname = name
     return lazy

@@ -42,7 +42,7 @@ def as_buffer(storage: Any) -> Any:
         data = torch.empty(0, dtype=torch.uint8, device="cpu").set_(untyped)
         data.view(storage.dtype)
         array = numpy.from_dlpack(data)
-    except (RuntimeError, BufferError):  # for example, the size is not a multiple of the element size
+    except RuntimeError, BufferError:  # for example, the size is not a multiple of the element size
         return storage
     is_shared = array.nbytes >= SHARED_BYTES_MIN and any(os.environ.get(name) == "1" for name in SHARE_VARIABLES)
     tensor = Call(torch.from_numpy if is_shared else functools.partial(torch.tensor, device="cpu"), array)

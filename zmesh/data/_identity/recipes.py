@@ -11,7 +11,7 @@ import io
 import itertools
 import operator
 from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.plan import Materialized
@@ -19,8 +19,6 @@ from zmesh.data._engine.plan import Materialized
 # (name, the number of earlier results that it takes, positional arguments, keyword arguments)
 Call = tuple[str, int, tuple[Any, ...], dict[str, Any]]
 Recipe = tuple[Call, ...]
-Function = TypeVar("Function", bound=Callable[..., Any])
-Result = TypeVar("Result")
 
 # Calls that are not public functions. Their names are part of the cache keys.
 FILES = "files"  # takes the arguments of `with_listing`
@@ -35,7 +33,7 @@ _FUNCTION_ARGUMENTS = ("fn_args", "fn_kwargs", "fn_constructor_args", "fn_constr
 _LISTING = ("paths", "filesystem", "partitioning", "partition_filter", "shuffle")  # FILES holds their effect
 
 
-def recorded(function: Function) -> Function:
+def recorded[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate a public function or method that returns a lazy dataset, so that the result has a recipe."""
     signature = inspect.signature(function)
 
@@ -117,17 +115,17 @@ def _copy_containers(value: Any) -> Any:
         return [*map(_copy_containers, value)]
     if type(value) is tuple:  # a key depends on which tuples are the same object
         items = tuple(map(_copy_containers, value))
-        return value if all(map(operator.is_, items, value)) else items
+        return value if all(map(operator.is_, items, value, strict=False)) else items
     return value.copy() if type(value) in (set, bytearray) else value
 
 
-def with_listing(dataset: Result, found: Sequence[File], ordered: Sequence[File]) -> Result:
+def with_listing[Result](dataset: Result, found: Sequence[File], ordered: Sequence[File]) -> Result:
     """Note the files of a dataset for the `recorded` reader that returns it."""
     vars(dataset)["_listing"] = found, ordered
     return dataset
 
 
-def with_source(dataset: Result, name: str, /, *args: Any, **kwargs: Any) -> Result:
+def with_source[Result](dataset: Result, name: str, /, *args: Any, **kwargs: Any) -> Result:
     """Give a dataset a recipe of one call."""
     vars(dataset)["_recipe"] = ((name, 0, args, kwargs),)
     return dataset

@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, fields
-from typing import Protocol
+from typing import Protocol, cast
 
 import numpy as np
 
@@ -64,7 +64,7 @@ class Policy:
         """Return the most likely action for each observation."""
         outputs = self._forward(observations, memory)
         if self.kind == SQUASHED:
-            return np.tanh(outputs[:, : outputs.shape[1] // 2])
+            return cast(Array, np.tanh(outputs[:, : outputs.shape[1] // 2]))
         return outputs if self.kind == GAUSSIAN else outputs.argmax(1)
 
     def sample(
@@ -102,7 +102,7 @@ class Policy:
     def _squashed(self, outputs: Array, rng: np.random.Generator, explore: bool) -> Array:
         means, log_std = np.split(outputs, 2, axis=1)
         if self.is_random and explore:
-            return rng.uniform(-1, 1, means.shape)
+            return np.asarray(rng.uniform(-1, 1, means.shape))
         noise = rng.standard_normal(means.shape, np.float32) * np.float32(explore)
         actions: Array = np.tanh(means + noise * np.exp(np.clip(log_std, LOG_STD_MIN, LOG_STD_MAX)))
         return actions

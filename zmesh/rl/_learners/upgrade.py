@@ -1,11 +1,9 @@
 """Brings the pickles of this package's classes into their current shape. For checkpoints, see ../_upgrade.py."""
 
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def with_added_fields(cls: type[T]) -> type[T]:
+def with_added_fields[T](cls: type[T]) -> type[T]:
     """Make a frozen dataclass with slots use its defaults for the trailing fields that a stored pickle lacks."""
 
     def set_state(self: Any, state: list[Any]) -> None:

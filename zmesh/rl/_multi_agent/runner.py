@@ -74,11 +74,12 @@ class MultiAgentEnvRunner(EnvRunner):
             try:
                 if is_first:
                     spaces.check(value)
-                rows[agent] = row = spaces.row(value).astype(spaces.dtype)
+                row: Array = spaces.row(value).astype(spaces.dtype)
             except EnvError as error:
                 raise EnvError(f"{agent}: {error}") from None
             if not np.isfinite(row).all():
                 raise EnvError(f"observation for {agent!r} is {row[~np.isfinite(row)][0]}")
+            rows[agent] = row
         return rows
 
     def _observe(self, env_index: int, rows: dict[Any, Array]) -> None:
@@ -179,7 +180,7 @@ class MultiAgentEnvRunner(EnvRunner):
             raise EnvError(f"there is a reward for {agent!r}, which is not in possible_agents")
         try:
             reward = float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise EnvError(f"reward for {agent!r} must be a number; got {value!r}") from None
         if not isfinite(reward):
             raise EnvError(f"reward for {agent!r} is {reward}")

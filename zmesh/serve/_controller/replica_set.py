@@ -517,7 +517,7 @@ class ReplicaSet:
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await replica.actor.exists.remote()
-        except (MeshError, TimeoutError):  # it is too stuck to drain; killing it lets its requests fail over
+        except MeshError, TimeoutError:  # it is too stuck to drain; killing it lets its requests fail over
             self._drop(replica)
         else:
             self._retire(replica)

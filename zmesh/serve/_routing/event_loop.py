@@ -8,12 +8,10 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh._api import internal
 from zmesh.exceptions import LocalProtocolError
-
-T = TypeVar("T")
 
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
@@ -75,7 +73,7 @@ def constructing() -> Iterator[None]:
         _constructor_loop = None
 
 
-def run(coroutine: "Coroutine[Any, Any, T]", timeout_s: float | None = None) -> T:
+def run[T](coroutine: "Coroutine[Any, Any, T]", timeout_s: float | None = None) -> T:
     """Run a coroutine in this process's event loop and return its result. Do not call it from an event loop.
 
     Raises:

@@ -273,7 +273,7 @@ class ReplicaPool:
             replica.ongoing += 1
             try:
                 return await send(replica)
-            except (RetiredError, ActorError):
+            except RetiredError, ActorError:
                 self._drop(replica)
             finally:
                 self._release(replica)
@@ -303,7 +303,7 @@ class ReplicaPool:
                         f"{self.name}: the replica died while streaming: {error}"
                     ) from error
                 deaths = self._count_death(deaths, error, idempotent)
-            except (asyncio.CancelledError, GeneratorExit):
+            except asyncio.CancelledError, GeneratorExit:
                 if items is not None:
                     api.cancel(items)
                 raise

@@ -105,7 +105,7 @@ class Reconfigurer:
             self._may_have_changed |= bool(exposed or state.changed_since(before))
 
     @types.coroutine
-    def _run_in_steps(self, start: Callable[[], Any], state: RequestState) -> Generator[Any, Any, None]:
+    def _run_in_steps(self, start: Callable[[], Any], state: RequestState) -> Generator[Any, Any]:
         """Drive the coroutine that `start` returns, and run each of its steps while no request is running."""
 
         def check_assignments() -> None:

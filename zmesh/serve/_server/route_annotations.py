@@ -8,6 +8,7 @@ missing in a replica if it is local to a factory function, or if its value could
 import contextlib
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Iterator
 from typing import Any, ForwardRef
 
@@ -73,8 +74,4 @@ def _check(dependant: Any) -> None:
 
 
 def _signature(function: Any) -> inspect.Signature:
-    if sys.version_info >= (3, 14):  # by default, annotations are evaluated, which raises NameError
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)  # evaluating them may raise NameError

@@ -146,7 +146,7 @@ def _is_async(function: Any) -> bool:
 def _takes_an_argument(function: Any) -> bool:
     try:
         return bool(inspect.signature(function).parameters)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True
 
 

@@ -50,7 +50,7 @@ def with_filesystem(config: RunConfig, folder: str) -> RunConfig:
     try:
         with open(os.path.join(folder, FILESYSTEM_FILE), "rb") as file:
             path, filesystem = stored.loads(file.read())
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         if needs_filesystem:
             warn(
                 "tune.not_uploaded",

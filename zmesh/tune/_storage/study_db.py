@@ -456,7 +456,7 @@ class StudyDB:
             trial.former or None,
         )
         cached = self._encoded_trials.pop(trial.number, None)
-        if cached is not None and all(map(is_, cached.inputs, inputs)):
+        if cached is not None and all(map(is_, cached.inputs, inputs, strict=False)):
             encoded = cached
         else:
             encoded = _EncodedTrial(inputs, config_text(trial.config), pickle_trial(trial))

@@ -500,6 +500,6 @@ def _value_at(tree: Any, path: tuple[Any, ...]) -> Any:
     for key in path:
         try:
             tree = tree[key]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return MISSING
     return tree

@@ -230,7 +230,7 @@ class Files:
             return False
         try:
             _lock(file, EXCLUSIVE_LOCK, 0, END)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         locked.owner = node
         return True

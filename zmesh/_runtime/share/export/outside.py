@@ -26,7 +26,7 @@ def look_up(share: Share, given: bytes) -> bool | bytes:
         return False  # a host never gets past a link, unless that has just been created
     try:
         status = os.stat(path)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return False
     if path != top and os.path.islink(path):
         if share.contains(real := os.path.realpath(path)):

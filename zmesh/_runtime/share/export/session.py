@@ -35,7 +35,7 @@ class Session:
         self._tree = tree
         self._files = files
         self._open: dict[int, File] = {}
-        self._listings: dict[int, Generator[Entry, None, None]] = {}
+        self._listings: dict[int, Generator[Entry]] = {}
         self._ended: dict[int, int] = {}  # the error number that has ended each sequence
 
     def check_sequence(self, sequence: int) -> None:
@@ -140,7 +140,7 @@ class Session:
             self._listings[handle] = listing
         return page, handle not in self._listings
 
-    def _scan(self, path: bytes) -> Generator[Entry, None, None]:
+    def _scan(self, path: bytes) -> Generator[Entry]:
         fd, status = self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             mask = self._tree.identities.mask_of(status.st_dev)

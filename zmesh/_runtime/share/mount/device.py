@@ -80,7 +80,7 @@ class Device:
         for _ in range(READS_MAX):
             try:
                 size = os.readv(self.fd, [self._buffer])
-            except (BlockingIOError, FileNotFoundError):
+            except BlockingIOError, FileNotFoundError:
                 return
             yield fuse.request(self._buffer[:size])
 
@@ -157,7 +157,7 @@ class Device:
                     result = jobs[name](*arguments)
                     spare.release()
                     agent.send(msgpack.packb([number, result]))
-            except (OSError, RuntimeError):  # the agent then exits, if it has not
+            except OSError, RuntimeError:  # the agent then exits, if it has not
                 with contextlib.suppress(OSError):
                     agent.shutdown(socket.SHUT_RDWR)
 

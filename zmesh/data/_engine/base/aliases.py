@@ -2,19 +2,19 @@
 
 import os
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import pyarrow as pa
 
 from zmesh.data.context import RandomSeedConfig
 
-Table: TypeAlias = pa.Table
-Column: TypeAlias = pa.Array | pa.ChunkedArray
-Batch: TypeAlias = "Mapping[str, Any] | pandas.DataFrame | pa.Table | pa.RecordBatch"
-Seed: TypeAlias = int | RandomSeedConfig | None
-Path: TypeAlias = str | os.PathLike[str]
-Paths: TypeAlias = Path | Iterable[Path]
-FileSystem: TypeAlias = "fs.FileSystem | fsspec.AbstractFileSystem | None"
+type Table = pa.Table
+type Column = pa.Array | pa.ChunkedArray
+type Batch = "Mapping[str, Any] | pandas.DataFrame | pa.Table | pa.RecordBatch"
+type Seed = int | RandomSeedConfig | None
+type Path = str | os.PathLike[str]
+type Paths = Path | Iterable[Path]
+type FileSystem = "fs.FileSystem | fsspec.AbstractFileSystem | None"
 
 if TYPE_CHECKING:
     import fsspec
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import polars
     from pyarrow import fs
 
-    Frame: TypeAlias = polars.DataFrame
+    type Frame = polars.DataFrame
 else:
     Frame = Any  # many processes never import polars
 

@@ -118,7 +118,7 @@ def collect_scan(source: Any, rows: int) -> Frame | None:
         # Unlike `collect`, this stores a repeated long string only once, which makes writing 25% faster. The method is
         # unstable, so some versions may lack it. Version 1.34 returns too few rows where others raise an error.
         batches = list(source.collect_batches())
-    except (AttributeError, pl.exceptions.PolarsError):
+    except AttributeError, pl.exceptions.PolarsError:
         return None
     return pl.concat(batches, rechunk=False) if batches and sum(map(len, batches)) == rows else None
 

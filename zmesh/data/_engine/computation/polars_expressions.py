@@ -68,7 +68,7 @@ def translate(expression: Expr, schema: pa.Schema, kind: pa.DataType | None = No
 
     try:
         term = _fold(expression, visit)
-    except (pa.ArrowException, SchemaError, KeyError, TypeError, OverflowError):  # the step itself reports these
+    except pa.ArrowException, SchemaError, KeyError, TypeError, OverflowError:  # the step itself reports these
         raise UnsupportedError(f"{expression} has no exact translation") from None
     _require(isinstance(term, _Term) and kind in (None, term.kind))
     return term.expression
@@ -264,7 +264,7 @@ def _calculate(sign: str, parts: Sequence[Any]) -> _Term:
         return _Term(apply(*floats), kind)
     _require(_is_exact(kind) and all(_is_exact(sample.type) for sample in samples))
     scales = [scale_of(sample.type if sign == "*" else kind) for sample in samples]
-    (left, left_bound), (right, right_bound) = map(_unscaled, parts, scales)
+    (left, left_bound), (right, right_bound) = map(_unscaled, parts, scales, strict=False)
     digits, bound = apply(left, right), left_bound * right_bound if sign == "*" else left_bound + right_bound
     _require(bound < 10**aggregation.DIGITS_MAX)
     if pa.types.is_integer(kind):

@@ -90,7 +90,7 @@ def with_structs(table: Table) -> Table:
         if isinstance(field.type, Dicts):
             try:
                 values = pa.array(list(_objects(table[index])), field.type.arrow_type)
-            except (pa.ArrowException, OverflowError):  # the values of a key have no common type
+            except pa.ArrowException, OverflowError:  # the values of a key have no common type
                 values = Objects().wrap_array(single_chunk(table[index]).storage)
             table = table.set_column(index, field.name, values)
     return optional_keys.mark_padding(table, ())
@@ -193,7 +193,7 @@ def _objects(chunks: pa.ChunkedArray) -> Iterator[Any]:
 def _load_object(pickled: pa.Buffer) -> Any:
     try:
         return internal.cloud_loads(pickled)
-    except (AttributeError, ModuleNotFoundError):  # the cell of a stored table may name code of zmesh that has moved
+    except AttributeError, ModuleNotFoundError:  # the cell of a stored table may name code of zmesh that has moved
         return stored.loads(memoryview(pickled))
 
 

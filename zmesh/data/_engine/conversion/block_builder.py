@@ -248,7 +248,7 @@ def convert_value(value: Any) -> Any:
         return value if isinstance(value, dict) and converted is values else dict(zip(value, converted, strict=True))
     if isinstance(value, list | tuple):
         converted = [*map(convert_value, value)]
-        return value if all(map(operator.is_, converted, value)) else converted
+        return value if all(map(operator.is_, converted, value, strict=False)) else converted
     return to_numpy(value) if _is_foreign_array(type(value)) else value
 
 

@@ -144,7 +144,7 @@ class BatchInput:
         if not (is_series or isinstance(values, np.ndarray)) or values.ndim != 1:
             return None
         cells = self._tensors.get(name, ())
-        if len(cells) == len(values) > 0 and all(map(operator.is_, values.tolist(), cells)):
+        if len(cells) == len(values) > 0 and all(map(operator.is_, values.tolist(), cells, strict=False)):
             return self.table[name]
         zone = getattr(self.table[name].type, "tz", None)
         if zone and self._arrays and str(values.dtype) in _TIMESTAMP_DTYPES:  # the function has received them in UTC

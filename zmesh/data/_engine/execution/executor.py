@@ -90,7 +90,7 @@ def _execute(
     *,
     allow_few_blocks: bool = False,
     retains_blocks: bool = False,
-) -> Generator[Block, None, None]:
+) -> Generator[Block]:
     """Execute a plan and yield its blocks in order. Closing the iterator cancels all of its tasks.
 
     Args:
@@ -156,7 +156,7 @@ def _run_speculatively(
     snapshot = [*report.operators], {**report.skipped}
     try:
         return deque(Pipeline(iter(pieces), chains, settings, None, source, may_skip=False).blocks())
-    except (TaskError, ValueError, TypeError, KeyError):  # a genuine error recurs in the run after inference
+    except TaskError, ValueError, TypeError, KeyError:  # a genuine error recurs in the run after inference
         report.operators, report.skipped = snapshot
         return None
 

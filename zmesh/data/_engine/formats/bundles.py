@@ -64,7 +64,7 @@ def _member(form: Format, file: File, span: Span) -> _Member:
         with open(file.path, "rb", buffering=0) as stream:
             stored = stream.readall()
         stored.decode()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return _Member(file, span)
     if b"\0" in stored or b"\n" not in stored or streams.compression_of(file):
         return _Member(file, span)

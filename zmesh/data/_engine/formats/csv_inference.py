@@ -92,7 +92,7 @@ def _arrow_type(name: str, kind: Any) -> Any:
     try:
         alias = {str: "string", int: "int64", float: "float64", "int": "int64", "float": "float64"}.get(kind, kind)
         return pa.type_for_alias(alias) if isinstance(alias, str) else pa.from_numpy_dtype(np.dtype(alias))
-    except (TypeError, ValueError, NotImplementedError):
+    except TypeError, ValueError, NotImplementedError:
         expected = "a pyarrow type, the name of one, or str, int, float or bool"
         raise ValueError(f"column_types[{name!r}] must be {expected}; got {kind!r}") from None
 

@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -33,7 +33,6 @@ EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2, "excel": 1, "audio": 
 Reader = Callable[[File], Iterable[Any]]  # yields the tables of a file
 # Returns the offsets that split a file into about that number of parts, or None if it cannot be split.
 SplitFunction = Callable[[File, int], Sequence[int] | None]
-Result = TypeVar("Result")
 READ_ERRORS = (pa.ArrowException, ValueError, OSError)
 
 
@@ -118,7 +117,7 @@ def suppress_corruption() -> Iterator[None]:
             raise
 
 
-def try_read(read: Callable[[], Result]) -> Result | None:
+def try_read[Result](read: Callable[[], Result]) -> Result | None:
     """Return the result of a function that reads a file, or None if the file is corrupt."""
     with suppress_corruption():
         return read()

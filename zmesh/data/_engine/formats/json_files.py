@@ -83,7 +83,7 @@ def classify(options: Options, lines: bytes) -> str | None:
 def _is_complete(line: bytes) -> bool:
     try:
         _DECODER.raw_decode(line.decode(errors="replace"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 
@@ -133,7 +133,7 @@ class _Lines:
                 self.text, ParseOptions(explicit_schema=schema, unexpected_field_behavior=other_keys)
             )
             table.validate(full=True)
-        except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        except pa.ArrowInvalid, pa.ArrowNotImplementedError:
             return None
         return table
 
@@ -390,7 +390,7 @@ def _table(rows: Sequence[dict[str, Any]], plan: Plan, file: File) -> Any:
             values = [value if value is None or type(value) is str else json.dumps(value) for value in values]
         try:
             columns[name] = object_column(values) if kind is None else pa.array(values, kind)
-        except (pa.ArrowException, OverflowError):
+        except pa.ArrowException, OverflowError:
             raise changed_error(file) from None
         if kind is not None and pa.types.is_integer(kind) and float in set(map(type, values)):
             raise changed_error(file)  # Arrow would truncate the fraction

@@ -40,7 +40,7 @@ class Columns:
         try:
             (index,) = json.loads(self._key_values[b"pandas"])["index_columns"]
             name, values = index["name"], range(index["start"], index["stop"], index["step"])
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             name = None
         self.index = {} if name is None or str(name) in self.schema.names else {str(name): values}
 
@@ -105,7 +105,7 @@ def _min_max(statistics: Any) -> tuple[Any, Any] | None:
         if statistics is None or not statistics.has_min_max:
             return None
         low, high = statistics.min, statistics.max
-    except (OverflowError, ValueError):  # Python has no such value, as for the date "infinity"
+    except OverflowError, ValueError:  # Python has no such value, as for the date "infinity"
         return None
     # A bound of NaN means nothing, and early writers ordered unsigned values as signed.
     return (low, high) if low is not None and high is not None and low <= high else None

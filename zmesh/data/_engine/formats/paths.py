@@ -9,7 +9,7 @@ import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeAlias, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 from urllib.parse import unquote
 
 import pyarrow as pa
@@ -239,7 +239,7 @@ class _RemoteFile(io.RawIOBase):
         try:
             with redacted_errors():
                 return function(*args)
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             raise
         except Exception as error:  # each client library has its own classes
             raise ConnectionError(redact(f"cannot read {self._path} from its store: {error}")) from None
@@ -334,7 +334,7 @@ class Partitioning:
 
 
 HIVE = Partitioning()
-PartitioningLike: TypeAlias = Partitioning | Literal["hive"] | None
+type PartitioningLike = Partitioning | Literal["hive"] | None
 
 
 class PartitioningOptions(TypedDict, total=False):

@@ -50,7 +50,7 @@ def _server_cursor(connection: Any, arguments: tuple[Any, ...]) -> Any:
     cursor = connection.cursor("zmesh_read", withhold=connection.autocommit)
     try:
         cursor.execute(*arguments)
-    except (connection.ProgrammingError, connection.NotSupportedError):
+    except connection.ProgrammingError, connection.NotSupportedError:
         with suppress(connection.DatabaseError):  # psycopg2 tries to close it on the server
             cursor.close()
         if not connection.autocommit:

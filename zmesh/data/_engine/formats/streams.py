@@ -75,7 +75,7 @@ def first_bytes(file: File, compression: str | None = None) -> bytes:
         return bytes(next(parts))
 
 
-def _reads(file: File, compression: str | None, size: int) -> Generator[bytes, None, None]:
+def _reads(file: File, compression: str | None, size: int) -> Generator[bytes]:
     """Yield the decompressed bytes, `size` at a time, then b"". With `skips`, salvage all before a truncation."""
     offset = 0
     try:

@@ -449,7 +449,9 @@ def marking_real_nans(root: Node) -> Node:
                 rewritten[id(child)] or Apply(child, step, names=known_columns(child), operation=Inspect(()))
                 for child in inputs
             ]
-            rewritten[id(todo.pop())] = node if all(map(is_, marked, inputs)) else with_inputs(node, marked)
+            rewritten[id(todo.pop())] = (
+                node if all(map(is_, marked, inputs, strict=False)) else with_inputs(node, marked)
+            )
     return rewritten[id(root)] or root
 
 

@@ -215,7 +215,7 @@ def common_type(name: str, left: pa.DataType, right: pa.DataType, origins: tuple
         return RaggedTensor(values)
     try:
         merged = pa.unify_schemas([pa.schema({name: left}), pa.schema({name: right})], promote_options="permissive")
-    except (pa.ArrowInvalid, pa.ArrowTypeError):
+    except pa.ArrowInvalid, pa.ArrowTypeError:
         left_origin, right_origin = origins[0] or "one block", origins[1] or "another"
         if left_origin == right_origin:
             left_origin, right_origin = f"one block of {left_origin}", "another"
