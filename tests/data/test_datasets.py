@@ -891,7 +891,7 @@ def test_errors_give_the_row_number_within_its_file(tmp_path: pathlib.Path) -> N
         materialized = source.map(inverse, on_error="skip").materialize()
         return [(error["file"].rpartition("/")[2], error["row"], error["text"][19:]) for error in materialized.errors()]
 
-    text = "integer division or modulo by zero"
+    text = "division by zero"
     assert rows(data.read_csv(tmp_path / "small", override_num_blocks=2)) == [("4.csv", 2, text)]
     large = data.read_parquet(tmp_path / "large", override_num_blocks=3)
     assert [row for _, row, _ in rows(large)] == [57, 58]

@@ -1,6 +1,6 @@
 """A laptop and empty hosts, each with its own disk, a real sshd and an ordinary account, and a private package index.
 
-The account exists only in the hosts' mount namespaces. They have the system's Python, and reach no other index.
+The account exists only in the hosts' mount namespaces. They have this Python without packages, and reach no other index.
 """
 
 import base64
@@ -22,7 +22,7 @@ from tests.warning_check import PTH_LINE
 from tests.warning_recorder import recorder_variables
 from zmesh._install import wheels
 
-SYSTEM_PYTHON = f"/usr/bin/python3.{sys.version_info.minor}"
+PYTHON = os.path.realpath(sys.executable)  # all accounts must be able to run it
 PASSWORD = "index-secret"
 HOME = "/tmp/home"  # on every machine; each has its own /tmp
 UID = 54321
@@ -151,6 +151,7 @@ class Lab:
         for i, name in enumerate(["laptop", *self.names]):
             shutil.copytree(setup, self.path(name, "/tmp/setup"))
             self.path(name, "/tmp/bin").mkdir()
+            self.path(name, "/tmp/bin/python3").symlink_to(PYTHON)
             self.path(name, HOME).mkdir()
             mounts = "mount --bind /tmp/setup/hosts /etc/hosts; mount --bind /tmp/setup/passwd /etc/passwd"
             mounts += "; mknod -m 666 /dev/shm/fuse c 10 229; mount --bind /dev/shm/fuse /dev/fuse"
@@ -162,4 +163,3 @@ class Lab:
         self.command(
             "laptop", "ssh", '#!/bin/sh\necho "$@" >>/tmp/ssh.log\nexec /usr/bin/ssh -F /tmp/setup/ssh_config "$@"\n'
         )
-        self.path("laptop", "/tmp/bin/python3").symlink_to(os.path.realpath(sys.executable))

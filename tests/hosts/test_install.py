@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.hosts import recipes
-from tests.hosts.lab import HOME, PASSWORD, SYSTEM_PYTHON, UID, Lab
+from tests.hosts.lab import HOME, PASSWORD, UID, Lab
 from tests.hosts.namespaces import why_not
 from tests.hosts.sshd import SSHD
 from tests.until import until
@@ -42,11 +42,7 @@ print(json.dumps(dict(zmesh.get(refs))))
 @pytest.fixture
 def make_lab():
     pytest.importorskip("uv")
-    if (
-        why := why_not()
-        or (SSHD is None and "there is no sshd")
-        or (not Path(SYSTEM_PYTHON).exists() and SYSTEM_PYTHON)
-    ):
+    if why := why_not() or (SSHD is None and "there is no sshd"):
         pytest.skip(why)
     with contextlib.ExitStack() as stack:
         yield lambda *arguments: Lab(stack, *arguments)

@@ -15,7 +15,7 @@ from zmesh._base.dataclass import dataclass, field
 from zmesh._core.shapes import shape_key
 from zmesh._wire.constraints import SPREAD
 from zmesh._wire.ids import ACTOR_INDEX, NodeID, ObjectID, PeerID
-from zmesh._wire.messages import INLINE, PENDING, Location, Shape
+from zmesh._wire.messages import INLINE, PENDING, Failure, Location, Shape
 
 # A component's message handlers, by message type. Each handler is called with (component, sender, message, now).
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
@@ -64,6 +64,9 @@ IS_EXIT = "_is_exit"  # among the attributes of an actor's error: it was stopped
 # Among the attributes of a stopped task's error: its owner does not report it to monitoring, because a worker or node
 # has recorded the run, or because the call has been withdrawn to run elsewhere.
 IS_UNLISTED = "_is_unlisted"
+# The error for a task that was cancelled while queued in a worker. A task that had already started is reported with the
+# status CANCELLED instead.
+NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {IS_UNLISTED: True})
 
 
 class Spec:

@@ -8,11 +8,10 @@ import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker, describe, died
 from zmesh._core.effects import Connect, Disconnect, Exit, Interrupt, Recycle, Resolved, Show, Warn
-from zmesh._core.records import LEASED, Entry, Inputs, Task
+from zmesh._core.records import LEASED, NOT_STARTED, Entry, Inputs, Task
 from zmesh._core.roles.blocking import BLOCK_AFTER_S
 from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.roles.worker import WorkerCore
-from zmesh._core.tasks.execution import NOT_STARTED
 from zmesh._core.tasks.thief import LINKS_MAX
 from zmesh._core.tasks.unschedulable import INFEASIBLE_GRACE_S
 from zmesh._core.timers import Timers

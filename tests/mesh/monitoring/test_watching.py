@@ -237,7 +237,7 @@ def test_a_breakpoint_waits_for_a_debugger_that_can_set_variables() -> None:
         until(lambda: watch.debug(debugger)["state"] == "asks")
         shown += watch.debug(debugger, line).get("output", "")
     assert zmesh.get(ref) == 5
-    assert "return doubled" in shown
+    assert "-> breakpoint()" in shown
 
 
 def test_quitting_the_debugger_fails_the_task_with_a_traceback_at_the_tasks_line() -> None:
@@ -249,7 +249,7 @@ def test_quitting_the_debugger_fails_the_task_with_a_traceback_at_the_tasks_line
     watch.debug(debugger, "q\n")
     with pytest.raises(zmesh.exceptions.TaskError) as raised:
         zmesh.get(ref)
-    assert "return doubled" in str(raised.value.__cause__)
+    assert "in stop\n    breakpoint()" in str(raised.value.__cause__)
     assert "bdb.py" not in str(raised.value.__cause__)
 
 

@@ -101,11 +101,12 @@ zmesh.wait([Solver.remote().solve.remote()])
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs the GNU runtime libraries")
 def test_fortran_units_and_cout_are_flushed_at_exit(tmp_path):
+    pytest.importorskip("scipy")
     code = """
-import ctypes, glob, numpy
+import ctypes, glob, scipy
 @zmesh.remote
 def solve():
-    fortran = ctypes.CDLL(glob.glob(f"{numpy.__path__[0]}.libs/libgfortran*")[0])
+    fortran = ctypes.CDLL(max(glob.glob(f"{scipy.__path__[0]}.libs/libgfortran*"), key=len))
     fortran._gfortran_st_open((ctypes.c_int * 256)(0, 10))  # open(10)
     fortran._gfortran_fputc(ctypes.byref(ctypes.c_int(10)), b"F", ctypes.c_size_t(1))
     cpp = ctypes.CDLL("libstdc++.so.6")

@@ -255,7 +255,7 @@ class Names:
             self.met(now)
         living = dict.fromkeys((self._node, *members))
         homes = dict.fromkeys(self._homes())
-        added = [node for node in homes if node not in self._known_homes]
+        added = sorted(homes.keys() - self._known_homes.keys())
         self._known_homes = homes
 
         def moved(key: Key, home: NodeID) -> bool:

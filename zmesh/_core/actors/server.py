@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zmesh._core.effects import Effect, Interrupt, Send
-from zmesh._core.records import Handles, TaskID
+from zmesh._core.records import NOT_STARTED, Handles, TaskID
 from zmesh._core.store.pulls import Pulls
-from zmesh._core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
+from zmesh._core.tasks.execution import Arguments, Running, WorkSpec
 from zmesh._core.tasks.outbox import FLUSH_AGE_S, STALL_S, Outbox
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID

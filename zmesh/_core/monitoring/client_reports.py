@@ -385,8 +385,9 @@ class ClientReports:
 
 
 def _is_listed(task: Task) -> bool:
-    """An actor's creation task stays pending for as long as the actor lives, but is listed only until it is created."""
-    return OWN not in task.spec.options and not (type(task) is Creation and task.actor.peer)
+    """An actor's creation task stays pending until its process has ended, but is listed only until it is created."""
+    is_over = type(task) is Creation and (task.actor.peer or task.actor.failure is not None)
+    return OWN not in task.spec.options and not is_over
 
 
 def _is_listed_actor(actor: Actor) -> bool:

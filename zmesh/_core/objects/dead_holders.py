@@ -168,7 +168,7 @@ class DeadHolders:
             holders: The dead clients that hold references to objects owned on this node.
             unasked: Members whose confirmation is not needed.
         """
-        members = [member for member in self._members if member not in unasked]
+        members = [member for member in self._members if member not in unasked] if holders else []
         for dead, holder in list(self._dead.items()):
             holder.requesters.pop(node, None)
             for borrower in [peer for peer in holder.borrowers if peer[:NODE_ID_BYTES] == node]:

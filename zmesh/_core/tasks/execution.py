@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from zmesh._core.object_values import is_lost, segment_key, split_arguments
-from zmesh._core.records import IS_UNLISTED, Copy, TaskID
+from zmesh._core.records import Copy, TaskID
 from zmesh._core.store.pulls import Pulls
 from zmesh._wire.ids import ObjectID, PeerID, object_id
 from zmesh._wire.messages import (
@@ -19,7 +19,6 @@ from zmesh._wire.messages import (
     STORED,
     TASK_FIELDS,
     Dependency,
-    Failure,
     Key,
     Location,
     LostArgument,
@@ -28,9 +27,6 @@ from zmesh._wire.messages import (
 )
 
 RUN_WEIGHT = 0.125  # the weight of the latest run in the moving average of a function's run time
-# The error for a task that was cancelled while queued in a worker. A task that had already started is reported with the
-# status CANCELLED instead.
-NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {IS_UNLISTED: True})
 _FUNCTION: Key = b""  # the key of a stored function among the remote arguments of a task
 
 

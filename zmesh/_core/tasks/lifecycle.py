@@ -21,6 +21,7 @@ from zmesh._core.objects.references import References
 from zmesh._core.records import (
     IS_UNLISTED,
     LEASED,
+    NOT_STARTED,
     QUEUED,
     RESOLVED,
     WAITING,
@@ -31,7 +32,6 @@ from zmesh._core.records import (
     Task,
     TaskID,
 )
-from zmesh._core.tasks.execution import NOT_STARTED
 from zmesh._core.tasks.streams import OwnedStreams, is_abandoned
 from zmesh._core.tasks.unhandled_errors import UnhandledErrors
 from zmesh._core.timers import Timers

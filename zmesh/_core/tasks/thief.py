@@ -12,9 +12,9 @@ from math import inf
 from typing import Any, ClassVar
 
 from zmesh._core.effects import Connect, Disconnect, Effect, Interrupt, Send
-from zmesh._core.records import Handles
+from zmesh._core.records import NOT_STARTED, Handles
 from zmesh._core.store.pulls import Pulls
-from zmesh._core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
+from zmesh._core.tasks.execution import Arguments, Running, WorkSpec
 from zmesh._core.tasks.outbox import STALL_S, Outbox
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import (
