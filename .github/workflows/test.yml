@@ -15,14 +15,14 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: ruff, mypy, the logic suite and a sample of every area
         run: .ci/run quick
 
   runtime:
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm  # .ci/run installs packages of Debian 12
+      image: python:3.14-bookworm  # .ci/run installs packages of Debian 12
       options: --init --privileged --shm-size=4g  # some tests create namespaces
     timeout-minutes: 30
     steps:
@@ -33,7 +33,7 @@ jobs:
       - name: Install the CPU build of torch
         run: |
           python -m venv .venv
-          .venv/bin/pip install --no-deps --index-url https://download.pytorch.org/whl/cpu torch==2.13.0
+          .venv/bin/pip install --no-deps --index-url https://download.pytorch.org/whl/cpu torch
       - name: Real processes, commands and documentation
         run: .ci/run install runtime
 
@@ -44,7 +44,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip wheel --no-deps --wheel-dir "$RUNNER_TEMP/wheel" .
       - name: Install the wheel with all extras, and use it outside the clone
         working-directory: ${{ runner.temp }}
@@ -58,7 +58,6 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.13"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     env:
@@ -67,7 +66,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: python -m pip install -e '.[test,libraries]'
       - name: Tasks, actors, objects and the shell
         run: python -m pytest -v -n 2 --suite=posix

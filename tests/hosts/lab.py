@@ -1,6 +1,6 @@
 """A laptop and empty hosts, each with its own disk, a real sshd and an ordinary account, and a private package index.
 
-The account exists only in the hosts' mount namespaces. They have this Python without packages, and reach no other index.
+The account exists only in the hosts' mount namespaces. They have a bare Python, and reach no other index.
 """
 
 import base64

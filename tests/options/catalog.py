@@ -105,7 +105,7 @@ def options():
     for caller, function in functions():
         if not inspect.isroutine(function) or not str(getattr(function, "__module__", "")).startswith("zmesh"):
             continue
-        if isinstance(function, _RayAttribute):  # a placeholder, which `isroutine` takes for a method descriptor
+        if isinstance(function, _RayAttribute | functools.cached_property):  # `isroutine` takes these for methods
             continue
         owner = function.__qualname__.removesuffix(".__init__")
         if NOT_OPTIONS.fullmatch(owner):

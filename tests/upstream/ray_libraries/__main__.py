@@ -40,7 +40,7 @@ ISOLATED = [
     'ip link set lo up && "$@"; exit $?',
     "sh",
 ]
-SEPARATE = ("data_juicer", "pydvl", "smallpond", "unidist", "verl", "vllm", "xenna")
+SEPARATE = ("data_juicer", "unidist", "vllm", "xenna")
 TIMEOUT_S = 600
 SAMPLE_S = 0.1  # a process may use this much CPU time after its last sample
 SAMPLES_PER_MEMORY_SAMPLE = 5

@@ -160,7 +160,7 @@ def without_views(table: Table) -> Table:
             table = table.set_column(index, field.name, pc.run_end_decode(table[index]))
         elif isinstance(field.type, pa.ListViewType | pa.LargeListViewType):
             views = single_chunk(table[index])
-            offsets = np.cumsum(np.append(0, views.value_lengths().fill_null(0)))
+            offsets = np.cumsum(np.append(np.int64(0), views.value_lengths().fill_null(0)))
             table = table.set_column(
                 index, field.name, pa.ListArray.from_arrays(offsets, views.flatten(), mask=views.is_null())
             )
