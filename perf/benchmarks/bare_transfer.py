@@ -15,6 +15,7 @@ import zmq
 from perf.support.table import markdown, with_spread
 from zmesh._runtime.network.bulk_frames import keep_buffers
 from zmesh._runtime.network.sealed import KEY_BYTES, Seal
+from zmesh._system import memory_file
 
 CHUNK_BYTES, CHUNKS, IN_FLIGHT = 1 << 20, 477, 16
 PUBLIC, SECRET = zmq.curve_keypair()
@@ -49,7 +50,7 @@ def transfer_s(cipher: str) -> float:
     ours, theirs = multiprocessing.Pipe()
     (server := multiprocessing.get_context("fork").Process(target=serve, args=(cipher, theirs))).start()
     seal, buffer = Seal(KEY), memoryview(bytearray(CHUNK_BYTES))
-    with dealer(cipher, is_server=False) as socket, open(os.memfd_create("array"), "wb") as memory:
+    with dealer(cipher, is_server=False) as socket, open(memory_file("array"), "wb") as memory:
         socket.connect(f"tcp://127.0.0.1:{ours.recv()}")
         began_s = time.monotonic()
         for index in range(CHUNKS + IN_FLIGHT):

@@ -35,6 +35,7 @@ from perf.support.table import format_number, markdown
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.relay import Relay
 from zmesh._core.scheduling.memory_monitor import STEADY_AT
+from zmesh._system import memory_file
 
 PROGRAMS = str(Path(__file__).resolve().parents[1] / "workloads/scale_programs.py")
 PROGRAM_S = 300.0
@@ -249,7 +250,7 @@ def curve_rate(mesh: Mesh, round_trip_s: float, count: int, size: int) -> float:
         for _ in range(count):
             server.send(data, copy=False)
         for _ in range(count):
-            stack.callback(os.close, fd := os.memfd_create("array"))
+            stack.callback(os.close, fd := memory_file("array"))
             os.write(fd, client.recv(copy=False).buffer)
         return count * size / (time.monotonic() - started)
 

@@ -1,6 +1,7 @@
 """The results of each dataset operator, on an in-process mesh."""
 
 import asyncio
+import contextlib
 import datetime
 import pathlib
 import sqlite3
@@ -696,7 +697,7 @@ def test_json_numpy_image_binary_and_sql_sources_are_read(tmp_path: pathlib.Path
     assert data.read_images(tmp_path / "out", mode="L").take(1)[0]["image"].shape == (6, 8)
     assert len(data.read_binary_files(tmp_path / "list.json").take(1)[0]["bytes"]) == 20
     database = str(tmp_path / "a.db")
-    with sqlite3.connect(database) as connection:
+    with contextlib.closing(sqlite3.connect(database)) as connection, connection:
         connection.execute("create table t (day text, n int)")
         connection.execute("insert into t values ('mon', 3), ('tue', 4)")
     days = data.read_sql("select * from t", lambda: sqlite3.connect(database))

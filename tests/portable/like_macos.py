@@ -25,7 +25,8 @@ import weakref
 PAGE_BYTES = 16 * 1024  # of Apple silicon
 OPEN_MAX = 10_240
 
-_epoll, _pidfd_open, _libc = select.epoll, os.pidfd_open, ctypes.CDLL(None, use_errno=True)
+_PIDFD_OPEN = 434  # the number of the system call, which not every build of Python offers
+_epoll, _libc = select.epoll, ctypes.CDLL(None, use_errno=True)
 _fcntl, _ioctl, _fstat, _killpg, _setrlimit = fcntl.fcntl, fcntl.ioctl, os.fstat, os.killpg, resource.setrlimit
 _SO_PEERCRED, _STANDARD_LIBRARY = _socket.SO_PEERCRED, os.path.dirname(os.__file__)
 
@@ -245,7 +246,8 @@ class kqueue:
 
     def _watch(self, pid):
         """Turn this queue into a pidfd: zmesh only polls a queue that watches a process."""
-        pidfd = _pidfd_open(pid)
+        if (pidfd := _libc.syscall(_PIDFD_OPEN, pid, 0)) < 0:
+            raise OSError(number := ctypes.get_errno(), os.strerror(number))
         try:
             poll = select.poll()
             poll.register(pidfd, select.POLLIN)

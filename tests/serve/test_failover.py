@@ -10,6 +10,7 @@ import sys
 
 import pytest
 
+from zmesh import _system
 from zmesh.serve._server.failover import HELLO, KEEP, MOVE, FailoverManager
 from zmesh.serve._server.journal import STATE, WAITING, RequestJournal
 
@@ -27,7 +28,7 @@ class Replica:
         self.journal = RequestJournal(f"{self.path}.board")
         self.listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         self.listener.connect(str(folder / "door"))
-        pidfd = os.pidfd_open(self.process.pid)
+        pidfd = _system.watch_process(self.process.pid)
         self.notify(HELLO, 0, pidfd, f"{self.path}\napp")
         os.close(pidfd)
 

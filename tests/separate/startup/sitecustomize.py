@@ -18,13 +18,13 @@ GENERATORS = "TEST_GENERATORS_FILE"  # where a program writes the final state of
 # a private one, of the program. When either has exited, it stops both nodes.
 WORKER = """
 import contextlib, json, os, select, signal, sys
-from zmesh import lifecycle
+from zmesh import _system, lifecycle
 node = lifecycle.start(os.urandom(4).hex(), json.loads(sys.argv[1]))
 with contextlib.suppress(OSError):
     print(node.address, flush=True)
-    if pidfds := [os.pidfd_open(int(pid)) for pid in sys.stdin.read().split()]:
+    if pidfds := [_system.watch_process(int(pid)) for pid in sys.stdin.read().split()]:
         select.select(pidfds, [], [])
-        signal.pidfd_send_signal(pidfds[0], signal.SIGTERM)
+        _system.signal_process(pidfds[0], signal.SIGTERM)
 lifecycle.stop(node.name, now=True)
 """
 NOTHING = {"num_cpus": 0, "num_gpus": 0, "resources": {}, "labels": {}}
