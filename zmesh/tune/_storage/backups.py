@@ -9,6 +9,7 @@ import hashlib
 import socket
 import sqlite3
 import time
+import weakref
 from copy import copy
 from typing import Any
 
@@ -67,6 +68,7 @@ class StudyBackup:
 
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self._connection.close)
         self._checkpoints: Checkpoints = {}
         self._is_initialized = False
 
