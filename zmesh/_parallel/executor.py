@@ -81,6 +81,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     _executor_manager_thread = _executor_manager_thread_wakeup = _call_queue = _result_queue = None  # type: ignore[assignment]
     _queue_count = 0
     _cancel_pending_futures = _safe_to_dynamically_spawn_children = False
+    _is_interruptible = False  # whether `_interrupt_workers` works, which costs each worker a call
     _delays_exit = True  # whether the program's exit waits for the calls and the workers
 
     def __init__(
@@ -152,6 +153,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     @property
     def _shutdown_thread(self) -> bool:  # type: ignore[override]
         return self._closed
+
+    @property
+    def _force_shutting_down(self) -> bool:
+        return self._killed
 
     def submit[**P, R](self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "futures.Future[R]":
         """Schedule the call `fn(*args, **kwargs)`, and return its future.
@@ -371,6 +376,16 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     terminate_workers = kill_workers
 
+    def _interrupt_workers(self) -> bool:
+        """Send SIGINT to the workers that have a call, and return whether there were any."""
+        with self._dispatch_lock:
+            running = [worker for worker in self._active if worker.is_running]
+        running.sort(key=lambda worker: not worker.is_up)  # the others must be waited for
+        refs = [ref for worker in running if (ref := worker.interrupt()) is not None]
+        with contextlib.suppress(MeshError):  # a host has died
+            api.get(refs)
+        return bool(refs)
+
     # In a thread for each busy worker.
 
     def _run(self) -> None:
@@ -508,6 +523,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         worker = WorkerProxy(start, self._max_tasks_per_child, node, others.count(node) / (cpus.get(node) or 1))
         # Among equal hosts, SPREAD has the same effect, and also avoids those that fail to start workers.
         worker.is_pinned = self._has_grown or len(set(self._cpus.values())) > 1
+        worker.is_interruptible = self._is_interruptible
         if self._killed:  # calls withdrawn from another worker must not run either
             worker.kill()
         return worker

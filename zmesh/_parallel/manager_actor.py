@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import queue
+import threading
 from collections import Counter
 from collections.abc import Callable, Hashable, MappingView
 from concurrent.futures import ThreadPoolExecutor
@@ -116,5 +117,7 @@ def _undo(target: Any, method: str, outcome: tuple[bool, Any]) -> None:
 def _call(target: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if method == "#GETVALUE":  # the name that the standard proxies use
         return copy.copy(target)
+    if method == "locked" and isinstance(target, threading.Semaphore):  # only those of multiprocessing have it
+        return target._value == 0
     result = getattr(target, method)(*args, **kwargs)
     return list(result) if isinstance(result, MappingView) else result  # type: ignore[call-overload]

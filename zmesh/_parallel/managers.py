@@ -93,7 +93,7 @@ class Proxy:
 
 
 _bases: Any = standard  # its proxies are private, or have no types
-_QUEUE_METHODS = ("put", "get", "put_nowait", "get_nowait", "qsize", "empty", "full", "task_done", "join")
+_QUEUE_METHODS = ("put", "get", "put_nowait", "get_nowait", "qsize", "empty", "full", "task_done", "join", "shutdown")
 _QueueMethods = _bases.MakeProxyType("QueueMethods", _QUEUE_METHODS)
 
 

@@ -74,7 +74,7 @@ class AsyncResult(standard.AsyncResult[Any]):
             self._error = next((error for error in errors if error is not None), None)
             if self._error is None:
                 self._value = self._joined([future.result() for future in self._futures])
-        except (Exception, CancelledError, SystemExit) as error:
+        except (Exception, CancelledError, SystemExit, KeyboardInterrupt) as error:
             self._error = error
         self._futures = []
         try:

@@ -90,6 +90,10 @@ class Process:
         """None until the process has ended. Negative for a signal."""
         return None if self._run is None else self._run.exit_code()
 
+    def interrupt(self) -> None:
+        """Send SIGINT to the process, which by default raises KeyboardInterrupt there."""
+        self._started().interrupt()
+
     def terminate(self) -> None:
         """Kill the process. It runs no handler, but its exit code is that of SIGTERM."""
         self._started().kill(signal.SIGTERM)
@@ -120,6 +124,7 @@ class Process:
 
 class _ProcessExecutor(Executor):
     _delays_exit = False  # the program's exit handlers may be what ends the process
+    _is_interruptible = True
 
 
 class _Run:
@@ -150,6 +155,10 @@ class _Run:
 
     def check(self) -> None:
         self._executor._refusals.check()
+
+    def interrupt(self) -> None:
+        if not self._executor._interrupt_workers():  # it has no handler yet
+            self.kill(signal.SIGINT)
 
     def kill(self, number: int) -> None:
         if not self._future.done():

@@ -1,13 +1,16 @@
 """The actor that runs the calls of an Executor."""
 
 import contextlib
+import os
 import pickle
+import signal
 import sys
 from collections.abc import Callable
 from multiprocessing import process
 from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
+from zmesh._api.internal import node_info
 from zmesh._base.own_work import own_work
 from zmesh._parallel.callables import Pickled, Rest, Restorer
 from zmesh._parallel.memmaps import check_write
@@ -72,6 +75,8 @@ class Worker:
         # The authkey is needed to connect to the program's managers.
         process.current_process().authkey = inherited.authkey
         self._number = 0
+        self._is_calling = self._has_called = self._was_interrupted = False
+        self._on_interrupt = signal.getsignal(signal.SIGINT)  # before the initializer may replace it
         self._restorer = Restorer()
         pool_globals.start()
         self._importing: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
@@ -87,12 +92,18 @@ class Worker:
         if number != self._number:
             raise ConfigError("the worker could not unpickle the function; see the error raised by an earlier call")
         try:
+            self._is_calling = self._has_called = True
+            if self._was_interrupted:
+                self._was_interrupted = False
+                raise KeyboardInterrupt
             return self._restorer.restore(args)(*args, **kwargs)
         except SystemExit as error:
             raise WorkerExit(error.code) from error
         except ValueError as error:
             check_write(error)
             raise
+        finally:
+            self._is_calling = False
 
     def call_with(
         self,
@@ -109,6 +120,20 @@ class Worker:
             self._number = number
         values = {name: value_of(one) for name, one in kwargs.items()}
         return self.call(number, *[value_of(one) for one in args], **values)
+
+    @own_work
+    def accept_interrupts(self) -> tuple[str, int] | None:
+        """Have SIGINT interrupt calls, unless the initializer has decided otherwise. Return the node and process ID."""
+        if not main_module.is_worker():
+            return None
+        if signal.getsignal(signal.SIGINT) is self._on_interrupt:
+            signal.signal(signal.SIGINT, self._interrupt)
+        return node_info().id, os.getpid()
+
+    def _interrupt(self, *_: object) -> None:
+        if self._is_calling:
+            raise KeyboardInterrupt
+        self._was_interrupted = not self._has_called  # the first call is still being loaded
 
     @own_work
     def finish(self) -> None:

@@ -2,6 +2,8 @@
 
 import contextlib
 import math
+import os
+import signal
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
@@ -9,6 +11,7 @@ from typing import Any
 from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST
 from zmesh._api.functions import get
 from zmesh._api.internal import node_of_actor
+from zmesh._base.own_work import own_work
 from zmesh._core.output.lines import POOL_CALL
 from zmesh._parallel.callables import Captured, Pickled
 from zmesh._parallel.chunks import AnyFuture
@@ -16,6 +19,8 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh.actor import kill
 from zmesh.exceptions import MeshError
+from zmesh.remote_function import remote
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 BATCH_MAX = 256  # maximum number of calls sent to a worker at once
 STALL_S = 0.05  # if a batch takes longer, its unstarted calls are withdrawn and the next batch is smaller
@@ -24,6 +29,12 @@ STALL_ROUND_TRIPS, STALL_MAX_S = 16, 2.0
 FILL = 0.8  # a batch grows until it is expected to take this share of its limit
 
 used_hosts: set[str] = set()  # the nodes on which this process's calls have run, for `zmesh launch`
+
+
+@own_work
+def _interrupt(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGINT)
 
 
 class Call:
@@ -62,11 +73,14 @@ class WorkerProxy:
     Attributes:
         host: The node on which the worker runs or, until it has replied, the chosen one.
         is_pinned: Whether the worker must start on the chosen node.
+        is_interruptible: Whether `interrupt` works. Set it before the first call.
     """
 
     def __init__(self, start: Callable[[str], Any], calls_max: int | None, node: str = "", rank: float = 0.0) -> None:
         self._start, self.node, self.rank = start, node, rank
         self.host, self.is_pinned = node, False
+        self.is_interruptible = False
+        self._process: ObjectRef[tuple[str, int] | None] | None = None  # its node and process ID
         self._actor: Any = None
         self._record: Any = None  # the core's record of the actor
         self.is_running = False  # whether it has been given calls that have not finished
@@ -97,6 +111,8 @@ class WorkerProxy:
             self._record = getattr(self._actor._entry, "actor", None)
             if self._record is not None:
                 self._record.is_pooled = True
+            if self.is_interruptible:
+                self._process = self._actor.accept_interrupts.remote()
         if self._killed:
             kill(self._actor)
         function = call.function
@@ -158,6 +174,17 @@ class WorkerProxy:
         self._killed = True
         if self._actor is not None:
             kill(self._actor)
+
+    def interrupt(self) -> "ObjectRef[None] | None":
+        """Send SIGINT to the worker once it has started. Return the ref of the task that does, if any. Thread-safe."""
+        with contextlib.suppress(MeshError):  # it has died
+            if self._process is not None and (process := get(self._process)) is not None:
+                node, pid = process
+                task: Any = remote(_interrupt)
+                strategy = NodeAffinitySchedulingStrategy(node)
+                ref: ObjectRef[None] = task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(pid)
+                return ref
+        return None
 
     def finish(self) -> "ObjectRef[Any] | None":
         """Have the worker do what a process does at exit. Return the ref of that call, or None if it is not running."""

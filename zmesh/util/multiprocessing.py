@@ -12,6 +12,7 @@ from multiprocessing import (
     get_logger,
     get_start_method,
     log_to_stderr,
+    set_forkserver_preload,
     set_start_method,
 )
 from typing import Any
@@ -46,7 +47,7 @@ __all__ = [
 ]
 _STANDARD = (
     *(ProcessError, TimeoutError, current_process, freeze_support, get_all_start_methods),
-    *(get_logger, get_start_method, log_to_stderr, set_start_method),
+    *(get_logger, get_start_method, log_to_stderr, set_forkserver_preload, set_start_method),
 )
 _ABSENT = {
     **dict.fromkeys(("RawArray", "RawValue", "sharedctypes"), NO_MEMORY),

@@ -1,9 +1,7 @@
-"""CPython's own tests of executors, run on `zmesh.Executor`. Debian has them in libpython3.11-testsuite."""
+"""CPython's own tests of executors, run on `zmesh.Executor`."""
 
 import contextlib
 import multiprocessing
-import re
-import sys
 import unittest
 from collections.abc import Iterator
 from multiprocessing.managers import SyncManager
@@ -12,13 +10,15 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.mesh.util import cpython
 from tests.until import until
 
 pytestmark = pytest.mark.slow  # they sleep for seconds
 
-FOLDER = f"/usr/lib/python3.{sys.version_info[1]}/test"
-sys.path.append(FOLDER)  # workers inherit it
-upstream: Any = pytest.importorskip("test_concurrent_futures", reason="Debian has it in libpython3.11-testsuite")
+util, init, shutdown, wait, as_completed, process_pool, deadlock = (
+    cpython.load(f"test_concurrent_futures.{name}")
+    for name in ("util", "test_init", "test_shutdown", "test_wait", "test_as_completed", "test_process_pool", "test_deadlock")
+)
 
 EXCLUDED = {  # {excluded test: reason}
     "test_killed_child": "another worker takes the place of a dead one",
@@ -31,6 +31,21 @@ EXCLUDED = {  # {excluded test: reason}
     # These inspect the queues and threads of ProcessPoolExecutor. test_executor.py covers the same behaviour.
     **dict.fromkeys(("test_del_shutdown", "test_shutdown_no_wait", "test_shutdown_deadlock_pickle"), "internals"),
     **dict.fromkeys(("test_processes_terminate", "test_context_manager_shutdown"), "internals"),
+    **dict.fromkeys(("test_terminate_workers", "test_kill_workers", "test_python_finalization_error"), "internals"),
+    **dict.fromkeys(("test_force_shutdown_workers", "test_force_shutdown_workers_stops_pool"), "internals"),
+    **dict.fromkeys(("test_force_shutdown_workers_invalid_op", "test_broken_process_pool_traceback"), "internals"),
+    **dict.fromkeys(
+        (
+            "test_shutdown_no_wait_max_tasks_gh119592",
+            "test_gc_during_max_tasks_worker_exit_gh152967",
+            "test_force_shutdown_during_max_tasks_worker_exit",
+            "test_failed_worker_replacement_breaks_pool",
+        ),
+        "they need the thread with which ProcessPoolExecutor replaces workers",
+    ),
+    **{f"test_shutdown_gh_132969_case_{case}": "they create a ProcessPoolExecutor themselves" for case in (1, 2)},
+    "test_gh105829_should_not_deadlock_if_wakeup_pipe_full": "there is no such pipe",
+    **{f"test_map_buffersize_{kind}_validation": "the error has another text" for kind in ("type", "value")},
 }
 
 
@@ -39,10 +54,12 @@ class Context:
 
     Manager = staticmethod(multiprocessing.Manager)
 
+    Process = None  # a test replaces it
+
     def __init__(self, manager: SyncManager) -> None:
         self.Semaphore, self.Queue = manager.Semaphore, manager.Queue
 
-    def get_start_method(self, allow_none: bool) -> str:
+    def get_start_method(self, allow_none: bool = False) -> str:
         return "spawn"
 
 
@@ -62,40 +79,43 @@ class Mesh:
     # Attributes that CPython's ExecutorMixin reads.
     executor_type = Executor
     ctx = ""
-    manager: SyncManager
+    manager: SyncManager  # each test has its own
+    common_manager: SyncManager
 
     def get_context(self) -> Context:
-        return Context(self.manager)
+        return Context(self.common_manager)
+
+    def create_event(self) -> Any:
+        return self.manager.Event()
 
     def _assert_logged(self, _: str) -> Any:
         return contextlib.nullcontext()  # an initializer's error is raised by the calls, not logged
 
 
 def run_program(_: str, text: str) -> tuple[int, bytes, bytes]:
-    """Run one of CPython's test programs with our executor, and strip the prefix of worker output."""
-    text = text.replace("from concurrent.futures import", "from zmesh import").replace("test.test_", "test_")
-    text = f"import sys; sys.path.append('{FOLDER}')\n{text}"
-    code, out, err = assert_python_ok("-c", text, __isolated=False)
-    return code, re.sub(rb"^\(.*?\) ", b"", out), err
+    """Run one of CPython's test programs with our executor."""
+    text = text.replace("from concurrent.futures import", "from zmesh import")
+    text = f"import sys; sys.path.insert(0, '{cpython.FOLDER}')\n{text}"
+    return assert_python_ok("-c", text, __isolated=False)
 
 
-assert_python_ok, upstream.assert_python_ok = upstream.assert_python_ok, run_program
+assert_python_ok, shutdown.assert_python_ok = shutdown.assert_python_ok, run_program
 
 
 @pytest.fixture(scope="module", autouse=True)
 def mesh() -> Iterator[None]:
-    with zmesh.init("local", num_cpus=2), SyncManager() as Mesh.manager:
+    with zmesh.init("local", num_cpus=2), SyncManager() as Mesh.common_manager:
         yield
 
 
 for mixin in (
-    upstream.InitializerMixin,
-    upstream.FailingInitializerMixin,
-    upstream.ProcessPoolShutdownTest,
-    upstream.WaitTests,
-    upstream.AsCompletedTests,
-    upstream.ProcessPoolExecutorTest,
-    upstream.ExecutorDeadlockTest,
+    init.InitializerMixin,
+    init.FailingInitializerMixin,
+    shutdown.ProcessPoolShutdownTest,
+    wait.WaitTests,
+    as_completed.AsCompletedTests,
+    process_pool.ProcessPoolExecutorTest,
+    deadlock.ExecutorDeadlockTest,
 ):
     name = f"Test{mixin.__name__.removeprefix('Test')}"
-    globals()[name] = type(name, (Mesh, mixin, upstream.ExecutorMixin, unittest.TestCase), dict.fromkeys(EXCLUDED))
+    globals()[name] = type(name, (Mesh, mixin, util.ExecutorMixin, unittest.TestCase), dict.fromkeys(EXCLUDED))

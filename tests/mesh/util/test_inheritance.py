@@ -195,6 +195,32 @@ class Point:
     assert run("zmesh", script, state=PRELUDE + state) == run("fork", script, state=PRELUDE + state)
 
 
+def test_annotations_leave_the_namespace_of_their_class_alone(run):
+    script = """
+import state
+state.Limits.top, state.LIMITS.top = 2, 3
+with Pool(1) as pool: print(pool.apply(state.read))
+"""
+    state = """
+@dataclasses.dataclass
+class Limits:
+    top: int = 1
+LIMITS = Limits()
+def read(): return repr(LIMITS), Limits.top, Limits.__annotations__
+"""
+    assert run("zmesh", script, state=PRELUDE + state) == run("fork", script, state=PRELUDE + state)
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_only_a_context_that_forks_passes_on_the_variables_of_modules(run, method):
+    script = f"""
+import state
+state.RATE = 2
+with Executor(1, multiprocessing.get_context("{method}")) as executor: print(executor.submit(state.read).result())
+"""
+    assert run("zmesh", script, state="RATE = 1\ndef read(): return RATE") == ("2\n" if method == "fork" else "1\n", "")
+
+
 def test_a_function_that_is_decorated_after_the_import_raises(run):
     script = """
 import state

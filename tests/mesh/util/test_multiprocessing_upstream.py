@@ -1,17 +1,16 @@
 """CPython's own tests of `multiprocessing`, run on `zmesh.util.multiprocessing`."""
 
-import sys
 import unittest
 
 import pytest
 
 import zmesh
+from tests.mesh.util import cpython
 from zmesh.util import multiprocessing as substitute
 
 pytestmark = pytest.mark.slow  # they sleep for seconds
 
-sys.path.append(f"/usr/lib/python3.{sys.version_info[1]}/test")  # workers inherit it
-upstream = pytest.importorskip("_test_multiprocessing", reason="Debian has it in libpython3.11-testsuite")
+upstream = cpython.load("_test_multiprocessing")
 
 EXCLUDED = {  # {excluded test: reason}
     **dict.fromkeys(("test_kill", "test_terminate"), "they call the standard class's methods"),

@@ -1,4 +1,4 @@
-"""Programs with a Manager, a Process and their queues and locks print what they do with the standard library."""
+"""Programs with a Manager, a Process and their queues and locks print what they do with the standard `fork`."""
 
 import subprocess
 import sys
@@ -70,6 +70,37 @@ PROGRAMS = {
             time.sleep(0.5), items.put(1), items.put(2)
             print(sorted([items.get(), items.get()]))
     """,
+    "an interrupted process": """
+        def wait(ready, handler):
+            if handler is not None:
+                signal.signal(signal.SIGINT, handler)
+            try:
+                ready.set(), time.sleep(1000)
+            except KeyboardInterrupt:
+                sys.exit(5)
+        for handler in None, signal.SIG_DFL, lambda *_: sys.exit(6):
+            process = mp.Process(target=wait, args=[ready := mp.Event(), handler])
+            process.start(), ready.wait(), process.interrupt(), process.join()
+            print(process.exitcode)
+    """,
+    "the state of locks": """
+        manager = mp.Manager()
+        for lock in mp.Lock(), mp.RLock(), mp.Semaphore(), mp.BoundedSemaphore(), manager.Lock(), manager.Condition():
+            print(lock.locked(), lock.acquire(), lock.locked(), lock.release(), lock.locked())
+    """,
+    "containers": """
+        manager = mp.Manager()
+        items, table, unique, jobs = manager.list([1]), manager.dict(a=1), manager.set([1]), manager.Queue()
+        table |= {"b": 2}
+        unique |= {2}
+        print(items.copy(), items.clear(), list(items), list(reversed(table)), table.fromkeys("c"), sorted(unique))
+        print(table | {"c": 3}, {"c": 3} | table, unique - {1})
+        jobs.put(1), jobs.shutdown()
+        try:
+            print(jobs.get()), jobs.get()
+        except Exception as error:
+            print(repr(error))
+    """,
     "shutdown": """
         with mp.Manager() as manager:
             rows = manager.list([manager.dict(a=1)])
@@ -85,8 +116,9 @@ PROGRAMS = {
 
 def run(directory, module, program):
     directory.mkdir()
+    start = "mp.set_start_method('fork')" if module == "multiprocessing" else ""
     (directory / "main.py").write_text(
-        f"import atexit, os, signal, sys, threading, time, {module} as mp\nif True:{program}"
+        f"import atexit, os, signal, sys, threading, time, {module} as mp\n{start}\nif True:{program}"
     )
     done = subprocess.run([sys.executable, "main.py"], cwd=directory, capture_output=True, text=True, timeout=120)
     return done.returncode, done.stdout, done.stderr, (directory / "late").exists()

@@ -28,6 +28,8 @@ DEPTH_MAX = 3  # how deeply a value that cannot be pickled is split into its ite
 PARTS_MAX = 1000  # a value with more items is not split
 
 _PASSIVE = ("builtins", "abc", "typing")  # the modules of the metaclasses that leave attributes alone
+# The compiler's functions for annotations. The closure of a class's holds the very namespace of that class.
+_ANNOTATORS = ("__annotate__", "__annotate_func__")
 _LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 
 
@@ -197,6 +199,8 @@ class Recorder:
         variables = {}
         for key, value in list(values.items()):
             is_special = str(key).startswith(("__", "_abc_")) and key != "__wrapped__"
+            if type(key) is str and key in _ANNOTATORS:
+                continue
             if type(key) in PLAIN and (not is_special or self._has_own_code(value)):
                 with contextlib.suppress(AttributeError, RuntimeError, TypeError):  # a proxy without a target
                     if variable := self._record(key, value, module, depth):
