@@ -17,7 +17,15 @@ pytestmark = pytest.mark.slow  # they sleep for seconds
 
 util, init, shutdown, wait, as_completed, process_pool, deadlock = (
     cpython.load(f"test_concurrent_futures.{name}")
-    for name in ("util", "test_init", "test_shutdown", "test_wait", "test_as_completed", "test_process_pool", "test_deadlock")
+    for name in (
+        "util",
+        "test_init",
+        "test_shutdown",
+        "test_wait",
+        "test_as_completed",
+        "test_process_pool",
+        "test_deadlock",
+    )
 )
 
 EXCLUDED = {  # {excluded test: reason}

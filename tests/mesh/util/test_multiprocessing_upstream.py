@@ -14,11 +14,14 @@ upstream = cpython.load("_test_multiprocessing")
 
 EXCLUDED = {  # {excluded test: reason}
     **dict.fromkeys(("test_kill", "test_terminate"), "they call the standard class's methods"),
+    **dict.fromkeys(("test_interrupt", "test_interrupt_no_handler"), "likewise; test_processes.py covers them"),
+    "test_forkserver_without_auth_fails": "it tests the standard fork server",
+    **{f"TestLockWithManager.test_{kind}_locked_2processes": "it skips" for kind in ("lock", "rlock")},
     **dict.fromkeys(("test_process", "test_sentinel", "test_many_processes"), "they need the process's pid or pipe"),
     **dict.fromkeys(("test_rawvalue", "test_rawarray"), "hosts share no memory"),
     **dict.fromkeys(("test_getobj_getlock", "test_getobj_getlock_obj"), "hosts share no memory"),
     **{f"TestConditionWithoutManager.test_notify{end}": "they read private counters" for end in ("", "_all", "_n")},
-    "test_repr": "the classes have other names",
+    **dict.fromkeys(("test_repr", "test_repr_lock", "test_repr_rlock"), "the classes have other names"),
     "test_set_executable": "each host has its own interpreter",
     "test_stderr_flush": "the parent prints the traceback",
     "test_queue_feeder_donot_stop_onexc": "`put` raises for an item that cannot be pickled, instead of dropping it",
