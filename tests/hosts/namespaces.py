@@ -43,7 +43,7 @@ from typing import Any
 
 from tests.until import HANGS_S
 from tests.warning_recorder import recorder_variables
-from zmesh._system import linux
+from zmesh import _system
 
 PREFIX = "zmt-"  # for namespaces and directories; followed by the test's PID and a serial number
 
@@ -525,11 +525,11 @@ def _kill_all_in(nets: Sequence[int]) -> None:
             raise RuntimeError(f"processes {pids} do not end after SIGKILL")
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
-                fd = linux.watch_process(pid)
+                fd = _system.watch_process(pid)
                 try:
                     # Check again, now that the pidfd rules out PID reuse.
                     if _net_of(pid) in ours:
-                        linux.signal_process(fd, signal.SIGKILL)
+                        _system.signal_process(fd, signal.SIGKILL)
                 finally:
                     os.close(fd)
         time.sleep(0.005)

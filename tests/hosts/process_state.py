@@ -27,14 +27,6 @@ def origin(value):
     return named.__name__
 
 
-def has_audit_hook():
-    try:
-        sys.audit(None)  # the argument is checked only if there is a hook
-    except TypeError:
-        return True
-    return False
-
-
 def standard_modules():
     names = (name for name in sys.modules.copy() if name.partition(".")[0] in sys.stdlib_module_names)
     return [name for name in names if getattr(sys.modules[name], "__name__", "") == name]
@@ -70,7 +62,6 @@ def describe():
         "os.environ": origin(os.environ),
         "os.umask": umask,
         "RLIMIT_NOFILE": resource.getrlimit(resource.RLIMIT_NOFILE),
-        "sys.addaudithook": has_audit_hook(),
         "sys.meta_path": [*map(origin, sys.meta_path)],
         "sys.path_hooks": [*map(origin, sys.path_hooks)],
         "sys.setprofile": origin(sys.getprofile()),

@@ -3,8 +3,6 @@
 import json
 import pathlib
 import re
-import subprocess
-import sys
 
 import pytest
 
@@ -62,7 +60,9 @@ def test_the_page_lists_every_change_of_a_process():
     assert not unlisted, "\n".join(map(str, sorted(unlisted.items())))
 
 
-def test_an_audit_hook_would_be_noticed():
-    code = "from process_state import *; print(has_audit_hook()); sys.addaudithook(slice); print(has_audit_hook())"
-    output = subprocess.check_output([sys.executable, "-c", code], cwd=pathlib.Path(__file__).parent, text=True)
-    assert output.split() == ["False", "True"]
+def test_no_audit_hook_is_added():
+    """Python offers no way to list them, so this reads the source."""
+    root = pathlib.Path(__file__).parents[2]
+    sources = [*root.glob("zmesh/**/*.py"), *root.glob("cli/**/*.py")]
+    assert sources
+    assert [path for path in sources if "addaudithook" in path.read_text()] == []

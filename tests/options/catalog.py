@@ -22,7 +22,7 @@ from zmesh.serve import schema
 ROOT = pathlib.Path(__file__).parents[2]
 # zmesh creates these and calls these hooks, so their parameters are not for users to set.
 NOT_OPTIONS = re.compile(
-    r"(ActorClass|DeploymentHandle|\w*Node|Expr|MaterializedDataset|Result|ResultGrid|Trial|JobDetails"
+    r"(ActorClass|AsyncResult|DeploymentHandle|\w*Node|Expr|MaterializedDataset|Result|ResultGrid|Trial|JobDetails"
     r"|HostResult|Replica\w+|Trainable"
     r"|DeploymentStatusOverview|WriteContext|Metric|where|with_columns|parse_address|create_owned_group"
     r"|Checkpoint\.(shared|own)|Callback\.setup|\w+\.(on_\w+|log_trial_end|get_read_tasks|should_report))"

@@ -82,6 +82,9 @@ def compare(name, command, project):
     if name in TIMED_OUTPUT:
         for outcome in one, separate:
             outcome.stdout = re.sub(*TIMED_OUTPUT[name], outcome.stdout, flags=re.MULTILINE)
+    if name == "README.md":  # it prints results in the order of their completion
+        for outcome in one, separate:
+            outcome.stdout = "\n".join(sorted(outcome.stdout.splitlines()))
     problems = differences(one, separate, is_reproducible=not name.startswith(IRREPRODUCIBLE))
     expected = next((lines for start, lines in DIFFERENCES.items() if name.startswith(start)), [])
     if problems != expected:
