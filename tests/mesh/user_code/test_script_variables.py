@@ -1151,7 +1151,7 @@ def test_an_unpicklable_global_is_allowed_if_the_executors_initializer_reassigns
 def test_jax_pytrees_and_64_bit_arrays_arrive_unchanged(run):
     pytest.importorskip("jax")
     run("""
-        import dataclasses, jax
+        import dataclasses, functools, jax
 
         zmesh.init(num_cpus=1)
         assert zmesh.get(zmesh.remote(lambda: str(jax.numpy.ones(1).dtype)).remote()) == "float32"
@@ -1173,11 +1173,16 @@ def test_jax_pytrees_and_64_bit_arrays_arrive_unchanged(run):
             weights: Pair
             name: str = dataclasses.field(metadata={"static": True})
 
+        @functools.partial(jax.tree_util.register_dataclass, data_fields=[], meta_fields=[], drop_fields=["cache"])
+        @dataclasses.dataclass(frozen=True, slots=True)
+        class Empty:
+            cache: int = 0
+
         def leaves(tree):
             doubled = jax.tree.map(lambda leaf: 2 * leaf, tree)
             return [(str(path), leaf.tolist()) for path, leaf in jax.tree.leaves_with_path(doubled)]
 
-        model = Model(Pair(jax.numpy.array([2**40 + 5]), jax.numpy.ones(2)), "name")
+        model = Model(Pair(jax.numpy.array([2**40 + 5]), jax.numpy.ones(2), Empty()), "name")
         assert zmesh.get([zmesh.remote(leaves).remote(model) for _ in range(2)]) == [leaves(model)] * 2
     """)
 

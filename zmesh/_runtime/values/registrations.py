@@ -7,6 +7,8 @@ registration would fail silently: `isinstance` would be False, or `jax.tree.map`
 import abc
 import collections.abc
 import functools
+import gc
+import itertools
 import sys
 import weakref
 from collections.abc import Callable
@@ -22,9 +24,8 @@ def registrations_of(cls: type[Any]) -> list[Registration]:
     """Return the calls that register a class in another process, as a virtual subclass and as a JAX pytree."""
     bases = _virtual_bases(abc.get_cache_token()).get(weakref.ref(cls), ())
     registrations: list[Registration] = [(register_virtual, (base,)) for base in bases]
-    entry = getattr(sys.modules.get(_TREES), "_registry", {}).get(cls)
-    if entry is not None:
-        registrations.append((register_pytree, _pytree_arguments(cls, entry.to_iter, entry.from_iter)))
+    if (entry := _pytree_entry(cls)) is not None:
+        registrations.append((register_pytree, _pytree_arguments(cls, entry)))
     return registrations
 
 
@@ -66,15 +67,33 @@ def register_virtual(cls: type[Any], base: abc.ABCMeta) -> None:
 # JAX.
 
 
-def _pytree_arguments(cls: type[Any], flatten: Any, unflatten: Any) -> tuple[str, tuple[Any, ...]]:
-    if getattr(flatten, "__qualname__", "").startswith("register_dataclass."):
-        import inspect
+def _pytree_entry(cls: type[Any]) -> list[Any] | None:
+    """Return the fields of a registered dataclass, or the flatten and unflatten functions of another registered class.
 
-        variables = inspect.getclosurevars(flatten).nonlocals
-        if {"data_fields", "meta_fields"} <= variables.keys():
-            return "register_dataclass", (variables["data_fields"], variables["meta_fields"])
+    The registry is compiled, and shows its contents only to the garbage collector: each class twice, and then those.
+    """
+    registry = getattr(sys.modules.get(_TREES), "default_registry", None)
+    if registry is None:
+        return None
+    parts = gc.get_referents(registry)
+    starts = [index for index in range(len(parts) - 1) if parts[index] is parts[index + 1]]
+    for start, end in itertools.pairwise([*starts, len(parts)]):
+        if parts[start] is cls:
+            return parts[start + 2 : end]
+    return None
+
+
+def _pytree_arguments(cls: type[Any], entry: list[Any]) -> tuple[str, tuple[Any, ...]]:
+    if all(isinstance(part, str) for part in entry):
+        probe = object.__new__(cls)
+        for name in entry:
+            object.__setattr__(probe, name, name)
+        data, meta = sys.modules[_TREES].default_registry.flatten_one_level(probe)
+        dropped = [name for name in getattr(cls, "__dataclass_fields__", ()) if name not in entry]
+        return "register_dataclass", (list(data), list(meta), dropped)
     if hasattr(cls, "tree_flatten_with_keys"):
         return "register_pytree_with_keys_class", ()
+    flatten, unflatten = entry[:2]
     return "register_pytree_node", (flatten, unflatten)
 
 
@@ -82,7 +101,7 @@ def register_pytree(cls: type[Any], function: str, arguments: tuple[Any, ...]) -
     """Register a class as a pytree with the named `jax.tree_util` function, unless it is already registered."""
     from jax import tree_util
 
-    if cls not in sys.modules[_TREES]._registry:
+    if _pytree_entry(cls) is None:
         getattr(tree_util, function)(cls, *arguments)
 
 
