@@ -50,6 +50,7 @@ MAY_GROW = {
     "_workers._slots": "the same",
     "_watch.": "the same",
     "_pidfds": "programs",
+    "_workers.agents._agents": "programs",
     "_workers._templates._branches": "programs",
     "_workers.recordings.": "what has ended can be looked at, as much as fits",
     "_workers._outputs._streams": "idle workers",

@@ -20,7 +20,7 @@ from zmesh.data import _engine
 def all_entries():
     for module in pkgutil.walk_packages(_engine.__path__, f"{_engine.__name__}."):
         for name, value in vars(importlib.import_module(module.name)).items():
-            is_definition = isinstance(value, type | types.FunctionType)
+            is_definition = isinstance(value, type | types.FunctionType) and name != "__annotate__"
             if is_definition and (value.__module__, value.__qualname__) == (module.name, name):
                 yield f"{module.name}:{name}"
 

@@ -202,14 +202,14 @@ def _without_running_loop() -> Iterator[None]:
     """Hide the running event loop of the driver or another actor, so that user code can run a loop of its own."""
     outer = asyncio._get_running_loop()
     task = asyncio.current_task() if outer else None  # it belongs to the thread, not to the loop
-    if task is not None:
+    if outer and task:
         asyncio._leave_task(outer, task)
     asyncio._set_running_loop(None)
     try:
         yield
     finally:
         asyncio._set_running_loop(outer)
-        if task is not None:
+        if outer and task:
             asyncio._enter_task(outer, task)
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Generator, Iterator
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.values.state import ClassVersions
 
+# An ObjectRef[int] is also an ObjectRef[object]. Type checkers would not infer that, because of `future`.
+T = TypeVar("T", covariant=True)
 
 ANY_CLASS: "ClassVersions" = {None: b""}  # it is unknown which classes an object contains; see class_updates.py
 
@@ -26,7 +28,7 @@ class ActorExit(SystemExit):  # asyncio tasks let a SystemExit propagate out of 
 
 
 @has_ray_attributes("_on_completed")
-class ObjectRef[T]:
+class ObjectRef(Generic[T]):  # noqa: UP046
     """A reference to an object that exists or will exist. `zmesh.get(ref)` returns its value. Thread-safe.
 
     A ref passed as a task argument is replaced by its value. A ref nested in a list or object stays a ref. Refs are

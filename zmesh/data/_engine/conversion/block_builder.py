@@ -181,7 +181,7 @@ def _from_list(values: list[Any], name: str, caller: str) -> Column:
         raise SchemaError(f"{caller}: the column {name!r} cannot hold date and datetime")  # Arrow would drop the times
     try:
         if isinstance(first, np.datetime64 | np.timedelta64):
-            missing = type(first)("NaT", np.datetime_data(first.dtype))
+            missing = np.array("NaT", first.dtype)[()]
             times = [missing if value is None else type(first)(value) for value in values]
             return _from_vector(_in_finest_unit(times))
         if type(first).__module__.startswith("pandas") and type(first).__name__ in ("Period", "Interval"):
