@@ -115,11 +115,11 @@ import functools, multiprocessing, traceback
 def text_of(call):
     try: call()
     except Exception as error: return "".join(traceback.format_exception(error))
-queue = multiprocessing.Manager().Queue()
+queue = multiprocessing.get_context("fork").Manager().Queue()
 {INIT}
 assert "Executor and Pool do" in text_of(lambda: zmesh.get(zmesh.remote(lambda queue: queue.put(1)).remote(queue)))
 deep = zmesh.remote(lambda: functools.reduce(lambda inner, _: [inner], range(100_000), []))
-assert "setrecursionlimit() in the task" in text_of(lambda: zmesh.get(deep.remote()))
+assert "use a flatter structure" in text_of(lambda: zmesh.get(deep.remote()))
 assert "num_returns" in text_of(lambda: deep.options(num_returns=10**9))
 """)
 

@@ -28,7 +28,7 @@ from zmesh._runtime.values import change_detection, importability, reducers
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
-from zmesh._runtime.values.state import PROCESS, THREAD
+from zmesh._runtime.values.state import THREAD
 from zmesh.exceptions import LocalProtocolError, SerializationError
 
 _SEARCH_DEPTH_MAX = 6
@@ -232,12 +232,7 @@ def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
     if isinstance(error, MemoryError) or is_from_handler(error):
         return error
     if isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError):
-        limit = sys.getrecursionlimit()
-        text = (
-            f"{what}: nested too deeply to pickle (the recursion limit is {limit:,}): use a flatter structure, or "
-            f"raise the limit with sys.setrecursionlimit(){' in the task' if PROCESS.main else ''}"
-        )
-        return SerializationError(text, what)
+        return SerializationError(f"{what}: nested too deeply to pickle: use a flatter structure", what)
     path, reason = find_unpicklable(value, what)
     if "cannot pickle" in reason.lower():  # e.g. a lock, an open file, a connection or a generator
         reason += ". Such an object cannot leave its process: create it inside the task, or keep it in an actor"
