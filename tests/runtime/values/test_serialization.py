@@ -394,7 +394,7 @@ def test_deeply_nested_value_raises_a_clear_error() -> None:
     deep: list[Any] = []
     for _ in range(100_000):
         deep = [deep]
-    with pytest.raises(SerializationError, match=r"args: nested too deeply to pickle \(the recursion limit is"):
+    with pytest.raises(SerializationError, match=r"args: nested too deeply to pickle: use a flatter structure"):
         pack(deep, "args")
 
 
