@@ -24,7 +24,10 @@ _ATOMS = {
     *(str, bytes, int, float, bool, tuple, frozenset, property, classmethod, staticmethod),
     *(types.GetSetDescriptorType, types.MemberDescriptorType, types.MethodDescriptorType, types.WrapperDescriptorType),
 }
-_SET_BY_PYTHON = {"__annotations__", "__annotations_cache__", "__doc__", "__module__", "__signature__", "__slotnames__"}
+_SET_BY_PYTHON = {
+    *("__annotate_func__", "__annotations__", "__annotations_cache__"),
+    *("__doc__", "__module__", "__signature__", "__slotnames__"),
+}
 _WITH_CACHES = {"functools", "logging", "threading", "typing", "weakref", "_weakrefset"}  # their objects keep changing
 
 _importing: Counter[str] = Counter()  # the unfinished imports in each top-level package

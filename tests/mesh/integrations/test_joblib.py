@@ -118,7 +118,7 @@ def scores() -> list[Any]:
 
     inputs, labels = make_classification(n_samples=2000, n_features=20, random_state=1)
     forest = RandomForestClassifier(n_estimators=20, random_state=1, n_jobs=2).fit(inputs, labels)
-    search = GridSearchCV(LogisticRegression(), {"C": [0.01, 0.1, 1.0]}, n_jobs=2).fit(inputs, labels)
+    search = GridSearchCV(LogisticRegression(), {"alpha": [100.0, 10.0, 1.0]}, n_jobs=2).fit(inputs, labels)
     crossed = cross_val_score(RandomForestClassifier(n_estimators=5, random_state=1), inputs, labels, n_jobs=2)
     return [
         forest.predict_proba(inputs).tolist(),
