@@ -22,7 +22,7 @@ from zmesh.serve import schema
 ROOT = pathlib.Path(__file__).parents[2]
 # zmesh creates these and calls these hooks, so their parameters are not for users to set.
 NOT_OPTIONS = re.compile(
-    r"(ActorClass|DeploymentHandle|\w*Node|Expr|MaterializedDataset|Result|ResultGrid|Trial|JobDetails"
+    r"(ActorClass|AsyncResult|DeploymentHandle|\w*Node|Expr|MaterializedDataset|Result|ResultGrid|Trial|JobDetails"
     r"|HostResult|Replica\w+|Trainable"
     r"|DeploymentStatusOverview|WriteContext|Metric|where|with_columns|parse_address|create_owned_group"
     r"|Checkpoint\.(shared|own)|Callback\.setup|\w+\.(on_\w+|log_trial_end|get_read_tasks|should_report))"
@@ -105,7 +105,7 @@ def options():
     for caller, function in functions():
         if not inspect.isroutine(function) or not str(getattr(function, "__module__", "")).startswith("zmesh"):
             continue
-        if isinstance(function, _RayAttribute):  # a placeholder, which `isroutine` takes for a method descriptor
+        if isinstance(function, _RayAttribute | functools.cached_property):  # `isroutine` takes these for methods
             continue
         owner = function.__qualname__.removesuffix(".__init__")
         if NOT_OPTIONS.fullmatch(owner):
