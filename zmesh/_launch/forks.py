@@ -171,7 +171,7 @@ class Fork:
                 continue
             sent = Call(_set_thread_local, module, name, value) if is_thread_local else value
             self.variables.setdefault(module, {})[name] = sent
-            self.variables.setdefault(module.partition(".")[0], {})  # so that workers first finish importing it
+            self.variables.setdefault(module.partition(".")[0], {})  # workers then first finish their imports in it
 
     def _packages_of(self, modules: set[str]) -> set[str]:
         """Return the top-level packages of these modules, and of what they have imported."""

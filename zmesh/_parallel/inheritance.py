@@ -3,6 +3,7 @@
 import itertools
 import os
 import pickle
+import sys
 import threading
 from multiprocessing import process
 from typing import Any
@@ -50,9 +51,10 @@ class Inheritance:
         with self._lock:
             session = get_current()
             if self._is_due and not (session and session.information.get("local")):
+                repeated = {name for name in sys.modules.copy() if name.partition(".")[0] in self._given}
                 modules = self._record_modules() if user_modules() or self._given else {}
                 settings = warning_filters.current(), library_settings.current()
-                self._state = pickle.dumps((*settings, modules, os.path.expanduser("~")))
+                self._state = pickle.dumps((*settings, modules, os.path.expanduser("~"), repeated))
             self._is_due = False
 
     def _record_modules(self) -> dict[str, int]:

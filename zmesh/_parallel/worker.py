@@ -53,14 +53,14 @@ class Inherited(NamedTuple):
             exit_handlers.runs_native_handlers = True
         if not self.state:
             return contextlib.nullcontext
-        filters, settings, modules, home = pickle.loads(self.state)
+        filters, settings, modules, home, repeated = pickle.loads(self.state)
         library_settings.install(settings)
         warning_filters.install(filters)
         if not modules:
             return warning_filters.repeating_imports
         from zmesh._runtime.values.module_inheritance import Heir
 
-        heir = Heir(modules, self.fetch, home)
+        heir = Heir(modules, self.fetch, home, repeated)
         sys.meta_path.insert(0, heir)
         return heir.importing
 

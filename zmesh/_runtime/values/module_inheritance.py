@@ -16,7 +16,7 @@ import sys
 import threading
 import types
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from zmesh._runtime.program.warning_filters import repeating_imports
@@ -44,10 +44,14 @@ class Heir:
         modules: What stands for the pickled ModuleState of each module.
         fetch: Returns the pickles for some of those, or for the `data` of variables.
         home: The driver's home directory.
+        repeated: Further modules that the driver has imported, and whose imports the updates must wait for. A value
+            may refer to any module of its package, which cannot be imported while another one is half finished.
     """
 
-    def __init__(self, modules: dict[str, Any], fetch: Callable[[list[Any]], list[bytes]], home: str) -> None:
-        self._pending, self._fetch = modules, fetch
+    def __init__(
+        self, modules: dict[str, Any], fetch: Callable[[list[Any]], list[bytes]], home: str, repeated: Collection[str]
+    ) -> None:
+        self._pending, self._fetch, self._repeated = modules, fetch, repeated
         # Directories that correspond have one value.
         self._places = dict.fromkeys({os.path.expanduser("~"), home}, "\0~")
         self._importing: set[int] = set()  # threads
@@ -56,7 +60,7 @@ class Heir:
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> Any:
         """Return the usual spec of one of the driver's modules, with a loader that also updates the module."""
-        if name not in self._pending:
+        if name not in self._pending and name not in self._repeated:
             return None
         finders = [finder for finder in sys.meta_path if finder is not self and hasattr(finder, "find_spec")]
         spec: Any = next(filter(None, (finder.find_spec(name, path, target) for finder in finders)), None)
