@@ -153,6 +153,11 @@ def network_mounts() -> dict[str, str]:
     return {point: f"{kind[1]} {fields[3]}" for point, fields, kind in table if kind[0].startswith(_NETWORK_TYPES)}
 
 
+def mount_points() -> set[str]:
+    """Return the paths on which something is mounted, without examining any."""
+    return {point for point, _, _ in _mount_table()}
+
+
 def _mount_table() -> list[tuple[str, list[str], list[str]]]:
     """Return each mount point, with the fields before and after the hyphen. Source: proc_pid_mountinfo(5)."""
     table = []

@@ -11,6 +11,7 @@ from zmesh._options.limits import PER_HOST_VARIABLE, SHARE_VARIABLE, is_text
 from zmesh.exceptions import ConfigError
 
 NAMES_MAX = 1000  # of one fenced directory that hosts are told
+ENCLOSING_VARIABLE = "ZMESH_FENCED"  # set by workers; see `enclosing`
 HOMES = ("/home", "/Users")
 _DISKS = ("/mnt", "/media", "/run/media", "/Volumes")
 _SYSTEM = frozenset(
@@ -99,7 +100,7 @@ def describe(shared: Sequence[str], around: Sequence[str], named: Sequence[str],
     """
     from zmesh._system import mounts
 
-    per_host = _per_host(named)
+    per_host = per_host_directories(named)
     if os.sep in per_host:
         return ()
     home = os.path.abspath(os.path.expanduser("~"))
@@ -115,9 +116,9 @@ def describe(shared: Sequence[str], around: Sequence[str], named: Sequence[str],
         for point, source in mounts.network_mounts().items()
         if is_text(point + source) and any(point in ancestors(path) or path in ancestors(point) for path in directories)
     }
-    tops: dict[str, Sequence[str] | None] = {}
+    tops: dict[str, Sequence[str] | None] = dict.fromkeys(outer := enclosing())
     for path in directories:
-        if path in network:  # its server may be down
+        if path in network or any(above in outer for above in ancestors(path)):  # a network's server may be down
             tops[path] = None
         elif os.path.isdir(path) and ((names := _names_in(path)) != [] or os.access(path, os.W_OK)):
             is_home = os.path.realpath(path) == os.path.realpath(home)
@@ -125,7 +126,13 @@ def describe(shared: Sequence[str], around: Sequence[str], named: Sequence[str],
     return Fence(tops, home if is_text(home) else "", temporary, per_host, network, named, setting)
 
 
-def _per_host(named: Sequence[str]) -> list[str]:
+def enclosing() -> list[str]:
+    """Return the fenced directories of the task that has started this program. Examining them would fail that task."""
+    return [*filter(None, os.environ.get(ENCLOSING_VARIABLE, "").split(os.pathsep))]
+
+
+def per_host_directories(named: Sequence[str]) -> list[str]:
+    """Return the directories that the user has declared to be each host's own. None may be among the `named`."""
     given = filter(None, os.environ.get(PER_HOST_VARIABLE, "").split(os.pathsep))
     paths = [os.path.abspath(os.path.expanduser(path)) for path in given]
     for path in paths:

@@ -15,7 +15,7 @@ from zmesh import _system
 from zmesh._core.effects import Send
 from zmesh._core.tasks.shared_files import has_calls
 from zmesh._options.limits import is_text
-from zmesh._runtime.share.fence import Fence
+from zmesh._runtime.share.fence import Fence, enclosing
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import TemporaryFiles
 
@@ -39,6 +39,7 @@ class Watcher:
         self._began_ns = time.time_ns() - int(1e9 * (time.monotonic() - _system.started_at(os.getpid()))) - _TICK_NS
         self._listed_ns: dict[str, int] = {}  # the time of each directory when it was listed
         self._entries: dict[str, dict[tuple[str, int], os.stat_result]] = {}  # of each directory, by (path, inode)
+        self._covered: dict[str, dict[str, bool]] = {}  # of each directory: whether each path is a directory
         self._spent_until_s = self._recheck_s = 0.0
         self._message = TemporaryFiles(0, {})
 
@@ -53,6 +54,7 @@ class Watcher:
             ]
             newest = sorted(found)[-FILES_MAX:]
             files = {path: [is_directory, changed_ns >= self._began_ns] for changed_ns, path, is_directory in newest}
+            files |= {path: [kind, True] for covered in self._covered.values() for path, kind in covered.items()}
             if files != self._message.files:
                 self._message = TemporaryFiles(max(time.time_ns(), self._message.version + 1), files)
         return self._message
@@ -81,18 +83,30 @@ class Watcher:
         if self._spent_until_s > start_s + SCAN_CREDIT_S / SCAN_SHARE:
             return False
         known, entries = self._entries.get(directory, {}), {}
+        was_covered, covered, mounted = self._covered.get(directory, {}), {}, _covers()
         with contextlib.suppress(OSError), os.scandir(directory) as listing:
             for entry in listing:
-                if (key := (entry.path, entry.inode())) in known:
+                if entry.path in mounted:
+                    covered[entry.path] = entry.is_dir(follow_symlinks=False)  # the listing has told that
+                elif (key := (entry.path, entry.inode())) in known:
                     entries[key] = known[key]
                 elif is_text(entry.name) and entry.name not in self._ignored[directory]:
                     with contextlib.suppress(OSError):  # it has gone
                         if not re.match(_CACHES, entry.name):
                             entries[key] = entry.stat()
-        self._entries[directory] = entries
+        self._entries[directory], self._covered[directory] = entries, covered
         self._listed_ns[directory] = changed_ns if abs(start_ns - changed_ns) > _TICK_NS else 0
         self._spent_until_s = max(self._spent_until_s, start_s) + (time.monotonic() - start_s) / SCAN_SHARE
-        return entries.keys() != known.keys()
+        return entries.keys() != known.keys() or covered != was_covered
+
+
+def _covers() -> set[str]:
+    """In a program that a task has started, return the paths on which the files of that task's user may be fenced."""
+    if not enclosing():
+        return set()
+    from zmesh._system import mounts
+
+    return mounts.mount_points()
 
 
 def announce(handlers: dict[type[Any], Callable[[Any], None]], current: Callable[[], TemporaryFiles]) -> None:

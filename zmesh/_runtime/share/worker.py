@@ -14,9 +14,9 @@ import msgpack
 from zmesh._base import stamps
 from zmesh._base.tracebacks import as_refusal
 from zmesh._core.tasks.shared_files import News
-from zmesh._options.limits import PER_HOST_VARIABLE, SHARE_VARIABLE
+from zmesh._options.limits import JOB_NAMESPACES_VARIABLE, PER_HOST_VARIABLE, SHARE_VARIABLE
 from zmesh._runtime.share import temporary_files
-from zmesh._runtime.share.fence import ancestors
+from zmesh._runtime.share.fence import ENCLOSING_VARIABLE, ancestors
 from zmesh._runtime.share.settings import (
     TEMPORARY_FILES,
     Share,
@@ -76,6 +76,8 @@ class Shared:
 
             try:
                 mounts.enter([*view.namespaces])
+                # This host's workers for a program that a task starts need them too.
+                os.environ[JOB_NAMESPACES_VARIABLE] = "user mnt" if len(view.namespaces) > 1 else "mnt"
             except OSError as error:
                 view = View(problem=f"a worker cannot enter their namespace: {error}")
         self.view, self._has_view = view._replace(namespaces=()), True
@@ -150,6 +152,9 @@ class Shared:
 
     def _use_zones(self, zones: Table) -> None:
         self._zones = zones
+        os.environ[ENCLOSING_VARIABLE] = os.pathsep.join(
+            path for path, zone in zones.zones.items() if zone == Zone.FENCED
+        )
         # A node that `python -m` has started in the home directory has that on its import path.
         sys.path[:] = [path for path in sys.path if not self.is_fenced(path)]
 

@@ -26,7 +26,11 @@ def look_up(share: Share, given: bytes) -> bool | bytes:
         return False  # a host never gets past a link, unless that has just been created
     try:
         status = os.stat(path)
-    except FileNotFoundError, NotADirectoryError, PermissionError:
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    except PermissionError:
+        if fence.tops.get(top, ()) is None and os.access(directory, os.X_OK):  # fenced for the program too
+            raise ExplainedError(errno.EACCES, fence.advice(path), fails_task=True) from None
         return False
     if path != top and os.path.islink(path):
         if share.contains(real := os.path.realpath(path)):
