@@ -40,6 +40,14 @@ def run_attached(command: str, needs: dict[str, float], on: Sequence[str]) -> in
         has_gpus=bool(needs.get("GPU")),
         piece_bytes=INLINE_BYTES - 1024,
     )
+    if job_env.inherited.reopen_actions(command):  # such as the pipe of a `<(...)`, which only this host can open
+        nodes = [node for node in (nodes[:1] if on else nodes) if node["NodeID"] == job_env.node]
+        if not nodes:
+            raise ConfigError(
+                "the command names a file descriptor of this machine, as `<(...)` does, and cannot run here. "
+                "Pipe the data to it, or quote the whole command"
+            )
+        on = [job_env.node]
     factory: Any = zmesh.remote(Attached)
     resources = {"num_cpus": needs["CPU"], "num_gpus": needs.get("GPU"), "memory": needs.get("memory")}
     factory = factory.options(max_concurrency=3, **resources)

@@ -81,3 +81,9 @@ def test_exec_passes_on_signals(tmp_path):
         assert process.stdout.readline() == b"got\n"
         process.terminate()
         assert process.wait(60) == 128 + signal.SIGTERM
+
+
+def test_exec_runs_a_command_with_a_process_substitution_here(tmp_path):
+    command = ["bash", "-c", '"$0" exec -- cat <(echo text)', ZMESH]
+    done = subprocess.run(command, cwd=tmp_path, stdin=subprocess.DEVNULL, capture_output=True, timeout=60)
+    assert (done.returncode, done.stdout) == (0, b"text\n")
