@@ -10,6 +10,7 @@ import textwrap
 import pytest
 
 from tests.cli.test_map import ZMESH
+from tests.until import until
 from zmesh._launch import routes
 
 PRELUDE = """
@@ -23,6 +24,10 @@ def square(x):
 # An installed package that passes its settings to its workers by forking.
 TOOL = {
     "__init__.py": "",
+    # Importing `registered` fills a table with a function whose module needs `base` to be finished.
+    "table.py": "ENTRIES = []",
+    "base.py": "from tool import table\nREADY = True\ndef count(): return len(table.ENTRIES)",
+    "registered.py": "from tool.base import READY, table\ndef entry(): pass\ntable.ENTRIES.append(entry)",
     "odd.py": "class Meta(type):\n    __hash__ = None\nodd = Meta('Odd', (), {})()",
     "settings.py": "class Limits:\n    top = 0\nFACTOR, TABLE, HANDLE = None, {'add': [0]}, None",
     "modes.py": "import contextvars, threading\n"
@@ -81,6 +86,17 @@ IN_THE_MESH = {  # {name: (the number of calls, the program)}
         if __name__ == "__main__":
             with ProcessPoolExecutor(2, mp.get_context("spawn")) as executor:
                 print(list(executor.map(work.work, range(2))))
+        """,
+    ),
+    "a table that a later import has filled": (
+        1,
+        """
+        import tool.base
+        import tool.registered
+        def call(function):
+            return function()
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(call, [tool.base.count]))
         """,
     ),
     "thread-local settings": (
@@ -347,6 +363,82 @@ def test_spawned_workers_keep_their_own_generators(run, tmp_path, source):
         """
     line = last_line_of(run, (code if source == "__main__" else "from noise import draw") + textwrap.dedent(program))
     assert "its own random generator" in line
+
+
+@pytest.mark.slow
+def test_scipy_follows_scikit_learn(run):
+    program = """
+        from scipy.optimize import differential_evolution, rosen
+        from sklearn.datasets import load_iris
+        from sklearn.model_selection import cross_val_score
+        from sklearn.tree import DecisionTreeClassifier
+        if __name__ == "__main__":
+            print(cross_val_score(DecisionTreeClassifier(random_state=1), *load_iris(return_X_y=True), n_jobs=2))
+            options = {"maxiter": 2, "popsize": 3, "rng": 1, "updating": "deferred", "polish": False}
+            print(differential_evolution(rosen, [(0, 2)] * 2, workers=2, **options).x)
+        """
+    assert last_line_of(run, program).endswith("calls went to 1 host")
+
+
+def test_workers_keep_the_thread_count_and_a_gpu_keeps_a_pool_here(run):
+    program = """
+        if __name__ == "__main__":
+            with Pool(2) as pool:
+                print(pool.map(os.getenv, ["OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES"]))
+        """
+    done = run(program, ZMESH, "launch", OMP_NUM_THREADS="2", CUDA_VISIBLE_DEVICES="")
+    assert (done.stdout, done.stderr) == ("['2', '']\n", "zmesh: 2 calls went to 1 host\n")
+    done = run(program, ZMESH, "launch", OMP_NUM_THREADS="2", CUDA_VISIBLE_DEVICES="0")
+    assert (done.stdout, "would lack the program's GPU" in done.stderr) == ("['2', '0']\n", True)
+
+
+WORK = """
+import pathlib, signal, time
+def work(number, seconds=100):
+    try:
+        pathlib.Path(f"started{number}").touch()
+        time.sleep(seconds)
+    finally:
+        pathlib.Path(f"saved{number}").touch()
+    return "whole"
+def work_in_part(number, seconds=100):
+    try:
+        return work(number, seconds)
+    except KeyboardInterrupt:
+        return "part"
+def collect(pool, seconds):
+    results = pool.starmap_async(work_in_part, [(0, seconds), (1, seconds)], 1)
+    try:
+        time.sleep(100)
+    except KeyboardInterrupt:
+        print(results.get())
+if __name__ == "__main__":
+"""
+INTERRUPTED = {  # {name: (what sends the signal, the end of the program, its output, its exit code)}
+    "partial results": (os.killpg, "collect(Pool(2), 100)", "['part', 'part']\n", 0),
+    "with": (os.killpg, "with ProcessPoolExecutor(2) as pool: list(pool.map(work, range(2)))", "", -signal.SIGINT),
+    "at exit": (os.killpg, "list(ProcessPoolExecutor(2).map(work, range(2)))", "", -signal.SIGINT),
+    "only the program": (os.kill, "collect(Pool(2), 3)", "['whole', 'whole']\n", 0),
+    "ignored": (os.killpg, "collect(Pool(2, signal.signal, [2, signal.SIG_IGN]), 3)", "['whole', 'whole']\n", 0),
+}
+
+
+@pytest.mark.parametrize("name", cases(INTERRUPTED, ("partial results",)))
+def test_ctrl_c_reaches_the_calls_that_it_would_without_the_launcher(tmp_path, name):
+    send, end, *expected = INTERRUPTED[name]
+    (tmp_path / "main.py").write_text(f"{PRELUDE}{WORK}    {end}")
+    command = ["env", "--default-signal=INT"] * (sys.platform == "linux") + [ZMESH, "launch", sys.executable, "main.py"]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, text=True, process_group=0, **pipes) as process:
+        try:
+            until(lambda: len(list(tmp_path.glob("started?"))) == 2)
+            send(process.pid, signal.SIGINT)
+            output, errors = process.communicate(timeout=60)
+        finally:
+            process.kill()
+    assert [output, process.returncode] == expected, errors
+    assert len(list(tmp_path.glob("saved?"))) == 2
+    assert errors.endswith("zmesh: 2 calls went to 1 host\n")
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])

@@ -143,7 +143,9 @@ def cluster_for(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         if args or options.keys() - _CLUSTER_OPTIONS - _IGNORED_OPTIONS or options.get("processes") is False:
             raise StaysLocal("it has options for this machine")
         _check_settings(set())  # its spawned workers would run the script again
+        report.clusters.append("a Dask cluster could not start in the mesh")
         cluster = mesh_dask.Cluster(**{name: options[name] for name in options.keys() & _CLUSTER_OPTIONS})
-        report.local_pools["a LocalCluster ran in the mesh, whose calls are not counted"] = None
+        hosts = {worker.node for worker in cluster.workers.values()} or {cluster.scheduler.node}
+        report.clusters[-1] = f"a Dask cluster ran on {report.counted(len(hosts), 'host')}"
         return cluster
     return None

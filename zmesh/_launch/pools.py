@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from zmesh._launch import report
+from zmesh._launch import interrupts, report
 from zmesh._launch.forks import Fork
 from zmesh._launch.routes import Route, StaysLocal
 from zmesh._parallel.executor import Executor
@@ -73,6 +73,10 @@ class _ProcessRoute(Route):
         if QueueProxy in self.definitions:  # it may serve the queue for ever, and the pool get no call at all
             raise StaysLocal("its initializer has a queue")
         self._fork = Fork(context.get_start_method())
+        # Only forked workers inherit a handler, but all inherit that the signal is ignored.
+        handler = signal.getsignal(signal.SIGINT)
+        is_default = getattr(handler, "handler", handler) is signal.default_int_handler  # a session wraps it
+        self._gets_interrupts = is_default or (handler is not signal.SIG_IGN and context.get_start_method() != "fork")
 
     def _check_call(self, call: Any, *, is_map: bool = False) -> None:
         if self._mesh is None:
@@ -155,7 +159,10 @@ class PoolRoute(_ProcessRoute):
     def _uses_mesh(self, call: Any, *, is_map: bool = False) -> bool:
         with self.deciding():
             self._check_call(call, is_map=is_map)
-            self._mesh = self._mesh or Pool(self._size, *self._initial, self._tasks_max, self._context())
+            if self._mesh is None:
+                self._mesh = Pool(self._size, *self._initial, self._tasks_max, self._context())
+                if self._gets_interrupts:
+                    interrupts.forward_to(self._mesh._executor)
         return not self.reason
 
 
@@ -177,6 +184,8 @@ class ExecutorRoute(_ProcessRoute):
             return self._map(executor, original, *args, **kwargs)
         if name != "submit":
             try:
+                if self._mesh and name == "__exit__" and args[0] is KeyboardInterrupt:  # ours would kill the workers
+                    return self._mesh.shutdown()
                 return getattr(self._mesh, name)(*args, **kwargs) if self._mesh else None
             finally:
                 original(*args, **kwargs)
@@ -220,6 +229,8 @@ class ExecutorRoute(_ProcessRoute):
             executor._max_workers = size
         tasks_max = executor._max_tasks_per_child
         self._mesh = Executor(self._size, self._context(), *self._initial, max_tasks_per_child=tasks_max)
+        if self._gets_interrupts:
+            interrupts.forward_to(self._mesh)
 
 
 class JoblibRoute(Route):

@@ -17,6 +17,7 @@ _IS_SPAWNED = any(mark in argument for argument in sys.orig_argv for mark in _OF
 is_local = ContextVar("is_local", default=False)  # within work that has been found to need this machine
 calls: list[int] = [0]
 local_pools: dict[str, None] = {}  # a sentence about each
+clusters: list[str] = []  # likewise, about those of dask.distributed
 of_pools: "weakref.WeakSet[Any]" = weakref.WeakSet()  # the locks of the pools' own queues
 
 
@@ -37,9 +38,11 @@ def mesh_problem() -> str:
     from zmesh._api.connection import init, is_initialized
     from zmesh.exceptions import NotRunningError
 
+    threads = os.environ.get("OMP_NUM_THREADS")  # without it, each worker sets that to 1
+    runtime_env = {"env_vars": {"OMP_NUM_THREADS": threads}} if threads else None
     try:
         if not is_initialized():
-            init("auto", ignore_reinit_error=True)
+            init("auto", ignore_reinit_error=True, runtime_env=runtime_env)
     except NotRunningError as error:
         return str(error) if os.environ.get("ZMESH_NODE") else "no mesh is running: use `zmesh up`, or set ZMESH_NODE"
     return ""
@@ -75,13 +78,21 @@ def note_local(pool: str, reason: str) -> None:
     local_pools[f"{pool} stayed local, because {reason}"] = None
 
 
+def counted(number: int, noun: str) -> str:
+    """Return a text such as "1 host" or "1,200 calls"."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
 def print_line(is_command: bool) -> None:
     """Print the summary. The command's subprocesses are silent unless they have used a pool."""
-    if not is_launched() or not (is_command or calls[0] or local_pools):
+    has_pools = bool(calls[0] or local_pools or clusters)
+    if not is_launched() or not (is_command or has_pools):
         return
     hosts = len(getattr(sys.modules.get("zmesh._parallel.worker_proxy"), "used_hosts", ())) if calls[0] else 0
-    parts = [f"{calls[0]:,} call{'s' * (calls[0] != 1)} went to {hosts} host{'s' * (hosts != 1)}", *local_pools]
-    if not (calls[0] or local_pools):
+    parts = [*dict.fromkeys(clusters), *local_pools]
+    if calls[0] or not clusters:  # those of a cluster are not counted
+        parts.insert(0, f"{counted(calls[0], 'call')} went to {counted(hosts, 'host')}")
+    if not has_pools:
         parts.append("this process used no pool that zmesh knows")
     with contextlib.suppress(OSError):
         os.write(2, f"zmesh: {' '.join('; '.join(parts).split())}\n".encode(errors="backslashreplace"))

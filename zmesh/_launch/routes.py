@@ -14,7 +14,11 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._api import internal
-from zmesh._launch import report
+from zmesh._base.user_modules import is_user_module
+from zmesh._launch import imports, report
+from zmesh._options.limits import PER_HOST_VARIABLE
+from zmesh._runtime.host import gpus
+from zmesh._runtime.share import fence
 from zmesh._runtime.values import by_value, importability
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import global_names
@@ -29,16 +33,24 @@ class StaysLocal(Exception):
 
 
 def check_paths(data: Any) -> None:
-    """Look in a pickle for paths that mean another file on each host. Hosts refuse those that are just not shared."""
-    patterns = {re.escape(os.fsencode(os.path.expanduser("~"))) + rb"/\.[^\x94\0]+": True}
-    for directory in "/tmp", tempfile.gettempdir():
-        patterns[re.escape(os.fsencode(directory)) + rb"/[^/\x94\0]+(?=\x94)"] = False
-    for pattern, is_hidden in patterns.items():
-        for path in map(os.fsdecode, re.findall(pattern, data)):
+    """Look in a pickle for hidden and temporary paths, which mean another file on each host."""
+    for prefix in {os.path.expanduser("~/."), "/tmp/", f"{tempfile.gettempdir()}/"}:
+        for match in re.finditer(b"(" + re.escape(os.fsencode(prefix)) + rb"[^/\x94\0]+)[^\x94\0]*", data):
+            path, top = map(os.fsdecode, match.group(0, 1))
             is_of_python = path.endswith(".py") or path.startswith((sys.prefix, sys.base_prefix, sys.argv[0] or "\0"))
-            is_new = os.path.isdir(os.path.dirname(path)) and not os.path.exists(path)
-            if (is_hidden or is_new) and not (is_of_python or internal.is_shared(path)) and _has_other_hosts():
+            is_here = prefix.endswith(".") or path == top or os.path.exists(top)  # otherwise it is the end of a path
+            if is_here and not (is_of_python or internal.is_shared(path)) and _differs_on_hosts(path):
                 raise StaysLocal(f"each host has its own {path}: add its directory to ZMESH_SHARE")
+
+
+def _differs_on_hosts(path: str) -> bool:
+    """Return whether there are other hosts, and the user has not declared that each may have its own path."""
+    return {*fence.ancestors(path)}.isdisjoint(fence.per_host_directories(())) and _has_other_hosts()
+
+
+def _is_of_tempfile(value: Any) -> bool:
+    is_definition = issubclass(type(value), type | types.FunctionType)
+    return value is tempfile or (is_definition and value.__module__ == "tempfile")
 
 
 def _has_other_hosts() -> bool:
@@ -108,9 +120,11 @@ class Route:
                 report.note_local(self.name, self.reason)
 
     def check_process(self) -> None:
-        """Raise StaysLocal if there is no mesh, or the program has memory that a worker might write to."""
+        """Raise StaysLocal if there is no mesh, or the program has a GPU or memory that a worker might use."""
         if problem := report.mesh_problem():
             raise StaysLocal(problem)
+        if gpus.visible():
+            raise StaysLocal(f"workers in the mesh would lack the program's GPU: to do without it, set {gpus.CUDA}=")
         if mappings := _system.shared_mappings():
             raise StaysLocal(f"the program has shared memory ({mappings[0]})")
 
@@ -120,6 +134,7 @@ class Route:
         file = types.SimpleNamespace(write=check_paths)
         probe = by_value._with_cloudpickle(_Probe)(file, lambda _: None, None, CapturedGlobals())
         probe.route = self
+        known = set(self.modules)
         try:
             with THREAD.using(ref_lists=[[]]):
                 probe.dump(value)
@@ -127,3 +142,12 @@ class Route:
             raise
         except Exception as error:  # pickling runs the program's code
             raise StaysLocal(f"it needs a value that cannot travel ({error})") from None
+        for module in self.modules - known:
+            is_own = module != "__main__" and is_user_module(module)
+            has_files = module == "tempfile" or (
+                is_own and any(map(_is_of_tempfile, imports.globals_of(module).values()))
+            )
+            if has_files and _differs_on_hosts("/tmp"):  # a call may return the name of one
+                raise StaysLocal(
+                    f"its calls use tempfile: if their files may stay on the hosts, set {PER_HOST_VARIABLE}=/tmp"
+                )

@@ -3,6 +3,9 @@
 import asyncio
 import contextlib
 import logging
+import os
+import tempfile
+from dataclasses import replace
 from typing import Any
 
 import dask
@@ -37,6 +40,9 @@ class DaskServer:
         """Start a worker for the scheduler at an address, or else a scheduler. Return its address."""
         dask.config.update(dask.config.config, config)
         dask.config.set(_CONFIG)
+        if not dask.config.get("temporary-directory", None):
+            # Dask's default may also exist on the program's machine, and is then refused here. A hidden name never is.
+            dask.config.set({"temporary-directory": f"{tempfile.gettempdir()}/.zmesh-dask-{os.getuid()}"})
         logging.getLogger("distributed").setLevel(logging.WARNING)
         own, *peers = (node["NodeManagerAddress"] for node in await asyncio.to_thread(cluster.nodes))
         host = local_address(own, peers)
@@ -59,6 +65,7 @@ class _Server(ProcessInterface):  # type: ignore[misc]
         super().__init__()
         self._scheduler, self._options = scheduler, options
         self._actor: Any = None
+        self.node = ""
 
     async def start(self) -> None:
         """Start the actor. The scheduler needs a host that the workers can reach, which a remote client is not."""
@@ -66,8 +73,11 @@ class _Server(ProcessInterface):  # type: ignore[misc]
         number = self._options.get("name", 0)
         strategy = NodeAffinitySchedulingStrategy(slots[number % len(slots)][1], soft=True) if slots else "SPREAD"
         factory: Any = remote(DaskServer)
-        self._actor = factory.options(num_cpus=0, scheduling_strategy=strategy).remote()
+        factory = factory.options(num_cpus=0, scheduling_strategy=strategy)
+        factory._description = replace(factory._description, name=f"{internal.DASK_TASK}Server")  # prints get no prefix
+        self._actor = factory.remote()
         self.address = await self._actor.start.remote(self._scheduler, dask.config.config, self._options)
+        self.node = internal.node_of_actor(self._actor)
         await super().start()
 
     async def close(self) -> None:

@@ -19,7 +19,7 @@ ON_HOSTS = ("sklearn", "scipy", "tqdm", "emcee", "mdanalysis", "datasets", "data
 OTHERS = {
     "xarray_options": "xarray.core.options",
     "datasets_cache": "add its directory to ZMESH_SHARE",
-    "distributed": "a LocalCluster ran in the mesh",
+    "distributed": "zmesh: a Dask cluster ran on",
 }
 
 
@@ -86,6 +86,12 @@ def test_a_dask_worker_is_restarted(lab):
     output, line = run(lab, "zmesh launch python programs.py restarts 1", {"own.py": "def double(x): return 2 * x"})
     assert output == '["again", 4]\n'
     assert OTHERS["distributed"] in line
+
+
+def test_a_dask_cluster_has_its_own_scratch_directories_and_plain_output(lab):
+    program = "import distributed\nwith distributed.Client() as client: client.submit(print, 'text').result()"
+    script = "mkdir -p /tmp/dask-scratch-space; zmesh launch python main.py"
+    assert run(lab, script, {"main.py": program}) == ("text\n", "zmesh: a Dask cluster ran on 2 hosts")
 
 
 def test_optuna_shares_its_journal(lab):
