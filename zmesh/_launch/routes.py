@@ -17,7 +17,7 @@ from zmesh._api import internal
 from zmesh._base.user_modules import is_user_module
 from zmesh._launch import imports, report
 from zmesh._options.limits import PER_HOST_VARIABLE
-from zmesh._runtime.host import gpus
+from zmesh._runtime.host import gpus, rundir
 from zmesh._runtime.share import fence
 from zmesh._runtime.values import by_value, importability
 from zmesh._runtime.values.change_detection import CapturedGlobals
@@ -39,7 +39,8 @@ def check_paths(data: Any) -> None:
             path, top = map(os.fsdecode, match.group(0, 1))
             is_of_python = path.endswith(".py") or path.startswith((sys.prefix, sys.base_prefix, sys.argv[0] or "\0"))
             is_here = prefix.endswith(".") or path == top or os.path.exists(top)  # otherwise it is the end of a path
-            if is_here and not (is_of_python or internal.is_shared(path)) and _differs_on_hosts(path):
+            is_of_node = os.path.dirname(path) == rundir.base()  # the proxies of a manager name that
+            if is_here and not (is_of_python or is_of_node or internal.is_shared(path)) and _differs_on_hosts(path):
                 raise StaysLocal(f"each host has its own {path}: add its directory to ZMESH_SHARE")
 
 

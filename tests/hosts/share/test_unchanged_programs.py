@@ -51,6 +51,17 @@ def test_a_pool_that_may_return_temporary_files_stays_local_unless_they_are_per_
     assert launch(lab, program, before, ZMESH_PER_HOST="/tmp") == ("False\n", "zmesh: 1 call went to 1 host\n")
 
 
+def test_a_pool_with_a_manager_uses_the_hosts(lab):
+    program = """
+        import multiprocessing
+        if __name__ == "__main__":
+            with multiprocessing.Manager() as manager, multiprocessing.Pool(2) as pool:
+                pool.apply((seen := manager.list()).append, [1])
+                print(seen)
+    """
+    assert launch(lab, program) == ("[1]\n", "zmesh: 1 call went to 1 host\n")
+
+
 def check_nested_commands(lab):
     directory = lab.project()
     lab.check(0, "echo secret | tee /tmp/notes.txt >~/notes.txt; echo text >input", directory)
