@@ -12,6 +12,7 @@ import pytest
 import zmesh
 from tests.mesh.util import cpython
 from tests.until import until
+from zmesh.util import multiprocessing as substitute
 
 pytestmark = pytest.mark.slow  # they sleep for seconds
 
@@ -87,14 +88,13 @@ class Mesh:
     # Attributes that CPython's ExecutorMixin reads.
     executor_type = Executor
     ctx = ""
-    manager: SyncManager  # each test has its own
-    common_manager: SyncManager
+    common_manager: SyncManager  # each test also has its own `manager`
 
     def get_context(self) -> Context:
         return Context(self.common_manager)
 
     def create_event(self) -> Any:
-        return self.manager.Event()
+        return substitute.Event()  # it works on all hosts
 
     def _assert_logged(self, _: str) -> Any:
         return contextlib.nullcontext()  # an initializer's error is raised by the calls, not logged
