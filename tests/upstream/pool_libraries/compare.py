@@ -44,19 +44,12 @@ def result_of(done):
     return json.loads(done.stdout.splitlines()[-1])
 
 
-@pytest.mark.parametrize("name", [*EQUAL, "xarray_zarr"])
+@pytest.mark.parametrize("name", [*EQUAL, "pipefunc_folder", "xarray_zarr"])
 def test_the_result_equals_the_serial_one(run, name):
     serial, mesh = run(name, "serial"), run(name, "mesh")
     assert result_of(mesh) == result_of(serial)
     assert mesh.stderr.count("Warning") <= serial.stderr.count("Warning"), mesh.stderr
     assert "zmesh:" not in mesh.stderr
-
-
-@pytest.mark.parametrize("name", ["pipefunc_folder"])
-def test_writes_by_absolute_path_get_one_warning(run, name):
-    result_of(run(name, "serial"))
-    errors = run(name, "mesh").stderr
-    assert errors.count("Files there stay on their host") == 1, errors
 
 
 def test_a_writable_memmap_is_refused(run):
