@@ -55,7 +55,7 @@ def test_suites_and_samples_name_files_and_tests_that_exist():
         path, _, test = prefix.partition("::")
         assert (ROOT / path).exists() or list(ROOT.glob(f"{path}*")), prefix
         owner, is_method, _ = test.partition("::")  # methods are inherited from CPython's own tests
-        name = f"upstream.{owner.removeprefix('Test')}" if is_method else f"def {test.partition('[')[0]}"
+        name = f".{owner.removeprefix('Test')}" if is_method else f"def {test.partition('[')[0]}"
         is_borrowed = path.endswith("test_joblib_upstream.py")  # its tests are defined by joblib
         assert not test or is_borrowed or name in (ROOT / path).read_text(), prefix
 

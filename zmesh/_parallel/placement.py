@@ -18,16 +18,19 @@ _PLACING_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources", "accelerator_
 _STRATEGY_OPTIONS = ("scheduling_strategy", "placement_group", "fallback_strategy")
 
 
-class _PreferredNode(NamedTuple):
-    """A scheduling strategy: run on this node if it is in the mesh."""
+class OnNode(NamedTuple):
+    """A scheduling strategy: run on this node. If it is not in the mesh and not required, run on another."""
 
     node: str
+    is_required: bool = False
 
     def hard_constraints(self) -> tuple[str, ...]:
-        return ()
+        """Return the constraints that the node must satisfy."""
+        return (f"{NODE}{self.node}",) if self.is_required else ()
 
     def soft_constraints(self) -> tuple[str, ...]:
-        return (f"{NODE}{self.node}",)
+        """Return the constraints that the node should satisfy."""
+        return () if self.is_required else (f"{NODE}{self.node}",)
 
 
 @functools.lru_cache(16)
@@ -77,7 +80,7 @@ class Placement:
     def start(self, arguments: Callable[[], tuple[Any, ...]], node: str) -> Any:
         """Create a worker, on another node if this one has died."""
         if node not in self._classes:
-            self._classes[node] = self._classes[""].options(scheduling_strategy=_PreferredNode(node))
+            self._classes[node] = self._classes[""].options(scheduling_strategy=OnNode(node))
         cls = self._classes[node]
         cls._description = replace(cls._description, name=f"{POOL_CALL}Worker")
         worker = cls.remote(*arguments())

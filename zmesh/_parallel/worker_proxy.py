@@ -15,12 +15,12 @@ from zmesh._base.own_work import own_work
 from zmesh._core.output.lines import POOL_CALL
 from zmesh._parallel.callables import Captured, Pickled
 from zmesh._parallel.chunks import AnyFuture
+from zmesh._parallel.placement import OnNode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh.actor import kill
 from zmesh.exceptions import MeshError
 from zmesh.remote_function import remote
-from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 BATCH_MAX = 256  # maximum number of calls sent to a worker at once
 STALL_S = 0.05  # if a batch takes longer, its unstarted calls are withdrawn and the next batch is smaller
@@ -181,7 +181,7 @@ class WorkerProxy:
             if self._process is not None and (process := get(self._process)) is not None:
                 node, pid = process
                 task: Any = remote(_interrupt)
-                strategy = NodeAffinitySchedulingStrategy(node)
+                strategy = OnNode(node, is_required=True)
                 ref: ObjectRef[None] = task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(pid)
                 return ref
         return None
