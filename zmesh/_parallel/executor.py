@@ -554,6 +554,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         try:
             with by_value.for_pool(self._destination):
                 refs = self._send(worker, calls, sent)
+            if not worker.started:  # its first calls were cancelled
+                return True
             if self._resolve_all(refs, sent):
                 worker.locate()
                 self._health.succeeded(worker.host, len(refs))

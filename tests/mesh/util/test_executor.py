@@ -24,6 +24,7 @@ from tests.processes import gone
 from tests.until import until
 from zmesh._api import internal
 from zmesh._parallel.worker_proxy import BATCH_MAX, WorkerProxy
+from zmesh._runtime.session.session import get_current
 from zmesh.exceptions import SerializationError, TaskCancelledError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -421,3 +422,18 @@ def test_pending_calls_finish_at_exit_and_later_ones_are_rejected() -> None:
 def test_the_start_method_can_be_set_after_the_import():
     program = "from zmesh.util.multiprocessing import Pool; import multiprocessing as m; m.set_start_method('spawn')"
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_remote_client_goes_on_after_the_first_call_of_a_new_worker_was_cancelled(monkeypatch, tmp_path) -> None:
+    def die() -> None:
+        while not (tmp_path / "go").exists():
+            time.sleep(0.01)
+        os._exit(1)
+
+    monkeypatch.setitem(get_current().information, "relay", "a member")
+    executor = zmesh.Executor(1)
+    first, second, third = executor.submit(die), executor.submit(abs, -2), executor.submit(abs, -3)
+    assert second.cancel()
+    (tmp_path / "go").touch()
+    assert (type(first.exception(60)), third.result(20)) == (BrokenProcessPool, 3)
+    executor.shutdown()
