@@ -62,6 +62,31 @@ def test_a_pool_with_a_manager_uses_the_hosts(lab):
     assert launch(lab, program) == ("[1]\n", "zmesh: 1 call went to 1 host\n")
 
 
+def test_ctrl_c_reaches_the_calls_on_all_hosts(lab):
+    program = """
+        import glob, multiprocessing, os, pathlib, signal, time
+        def work(number):
+            try:
+                pathlib.Path(f"started{number}").touch()
+                time.sleep(100)
+            except KeyboardInterrupt:
+                return "part"
+        if __name__ == "__main__":
+            if os.getpgid(0) != os.getpid():
+                os.setpgid(0, 0)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            with multiprocessing.Pool(2) as pool:
+                results = pool.map_async(work, range(2), 1)
+                while len(glob.glob("started?")) < 2:
+                    time.sleep(0.05)
+                try:
+                    os.killpg(0, signal.SIGINT), time.sleep(100)
+                except KeyboardInterrupt:
+                    print(results.get())
+    """
+    assert launch(lab, program) == ("['part', 'part']\n", "zmesh: 2 calls went to 2 hosts\n")
+
+
 def check_nested_commands(lab):
     directory = lab.project()
     lab.check(0, "echo secret | tee /tmp/notes.txt >~/notes.txt; echo text >input", directory)
