@@ -265,8 +265,12 @@ class TuneResume(TrainResume):
             tuner = tune.Tuner.restore(self.path, trial, resume_errored=True)
         else:
             tuner = tune.Tuner(trial, run_config=run)
-        results = tuner.fit()
-        if version == 3 and results[0].metrics["epoch"] < 6:  # that completed the interrupted search
+        try:
+            results = tuner.fit()
+        except zmesh.exceptions.ConfigError as error:
+            if version != 3 or "differs from this one" not in str(error):
+                raise
+            tune.Tuner.restore(self.path, trial, resume_errored=True).fit()  # version 2 has not finished
             results = tuner.fit()
         if results.errors and not is_interrupted:
             raise results.errors[0]
