@@ -1,7 +1,7 @@
 """Land on the moon, and see how much of a curve is luck: the same training with five seeds, on all cores.
 
 Shows: a search that tries seeds, the curves of its trials, and the best policy as a film. Needs the `rl`,
-`rl-show` and `tune` extras, and `pip install box2d`.
+`rl-show` and `tune` extras, and `pip install swig; pip install "gymnasium[box2d]"`.
 """
 
 import argparse

@@ -145,6 +145,7 @@ def test_any_host_answers_and_the_death_of_one_costs_the_others_nothing(three_no
     serve.shutdown()
 
 
+@pytest.mark.expects_warnings("serve.host_failed")  # if it is declared dead just then
 def test_a_host_that_was_suspended_during_an_update_gets_the_new_version(three_nodes: Nodes) -> None:
     deploy("n0", 1, 3)
     zmesh.init("n0")

@@ -16,7 +16,7 @@ from zmesh.train.data_parallel_trainer import DataParallelTrainer
 library, folder, is_first = {"train": train, "tune": tune}[sys.argv[1]], sys.argv[2], sys.argv[3] == "first"
 
 def loop(config):
-    if not is_first:
+    if sys.argv[3] != "first":  # a search resumes only if its variables are equal
         library.report({"start": pathlib.Path(library.get_checkpoint().path, "weights").read_text()[0]})
         return
     for step in "1234":

@@ -26,6 +26,12 @@ def redacted_repr(self: Any) -> str:
     return redact(f"{type(self).__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})")
 
 
+def redact_record(record: Any) -> bool:
+    """Redact the URLs in a log record. This is a filter for a logger."""
+    record.msg, record.args = redact(record.getMessage()), ()
+    return True
+
+
 @contextlib.contextmanager
 def redacted_errors() -> Iterator[None]:
     """Redact the URLs in any exception that passes, in its notes, and in the exceptions that caused it."""
