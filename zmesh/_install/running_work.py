@@ -12,6 +12,7 @@ from zmesh.watch.watch import Watch
 TIMEOUT_S = 10.0
 QUERIES_MAX = 4  # each waits 1.5 s for a busy process
 SERVE = "Serve"  # among a node's services
+_SERVICES_OF_0_5_0 = {"serve": [SERVE], "_zmesh": []}  # it lists them among the detached actors, in these namespaces
 
 
 def survey(name: str) -> dict[str, Any]:
@@ -25,7 +26,7 @@ def survey(name: str) -> dict[str, Any]:
             work += _detached(status)
         elif member["node"] in members:
             work.append(f"whatever runs on {member['host']}, which does not respond")
-    if any(SERVE in status["services"] for _, status in replies if status):
+    if any(SERVE in _services(status) for _, status in replies if status):
         work += [f"application {application}" for application in zmesh.serve.status().applications]
     for pool in pools.list_pools(name):
         work.append(f"autoscaling pool {pool['name']}, whose hosts nobody would stop: run `zmesh pool remove` first")
@@ -44,11 +45,16 @@ def _programs_and_jobs() -> Iterator[str]:
             yield f"program {row['command']}" if is_program else f"job {row['id']}: {row['command']}"
 
 
+def _services(status: dict[str, Any]) -> list[str]:
+    older = [service for actor in status["detached"] for service in _SERVICES_OF_0_5_0.get(actor["namespace"], ())]
+    return list(status.get("services", older))
+
+
 def _detached(status: dict[str, Any]) -> Iterator[str]:
     for actor in status["detached"]:
-        if actor["state"] != "dead":
+        if actor["state"] != "dead" and actor["namespace"] not in _SERVICES_OF_0_5_0:
             yield f"detached actor {actor['name'] or actor['actor_id']} ({actor['class_name']})"
-    yield from (service for service in status["services"] if service != SERVE)
+    yield from (service for service in _services(status) if service != SERVE)
     for group in status["placement_groups"].values():
         if group["state"] != "REMOVED":
             yield f"placement group {group['name'] or group['placement_group_id']}"

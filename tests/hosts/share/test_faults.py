@@ -166,11 +166,14 @@ def test_a_failed_write_fails_its_call_even_if_another_call_ends_first(lab):
                 pass
             async def release(self):
                 self.released.set()
+            async def close(self):
+                self.file.close()
         logger = Logger.remote()
         logging = logger.log.remote()
         error_on(0, zmesh.get, logger.other.remote())  # the mount cannot tell the calls apart
         zmesh.get(logger.release.remote())
         assert "No space left" in error_on(0, zmesh.get, logging)
+        assert "No space left" in error_on(0, zmesh.get, logger.close.remote())
     """
     finish(lab.program(program, share=".:/mnt/tight"))
 

@@ -74,7 +74,7 @@ def test_nothing_is_changed_after_a_failed_write(lab):
         lambda: os.replace("empty", "only"),
         lambda: os.remove("only"),
         lambda: os.truncate("only", 1),
-        lambda: open("only", "w"),
+        lambda: open("only", "w").close(),
         lambda: os.write(os.open("only", os.O_WRONLY), b"y"),
         lambda: open("done", "x"),
         lambda: os.link("empty", "done"),
