@@ -69,6 +69,7 @@ def create_counter(cluster, interval_s):
 
 
 @pytest.mark.parametrize("how", ["drain", "kill"])
+@pytest.mark.expects_warnings("serve.host_failed")  # if a host is killed just as an application starts there
 def test_actors_jobs_and_deployments_survive_the_replacement_of_every_host(how):
     def await_progress():
         before = len(rounds.read_text())
