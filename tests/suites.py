@@ -228,6 +228,8 @@ SAMPLES = {
     ),
 }
 
+# All tests in these files are slow, and importing them needs `.ci/run --all install`.
+OF_CPYTHON = ("test_executor_upstream.py", "test_multiprocessing_upstream.py")
 # Skips that CI accepts. These files run the tests of other projects, which skip some of them by themselves.
 MAY_SKIP_TESTS = ("tests/mesh/util/test_executor_upstream.py::", "tests/mesh/integrations/test_joblib_upstream.py::")
 
@@ -279,6 +281,8 @@ def pytest_configure(config):
 
 def pytest_ignore_collect(collection_path, config):
     """Do not even import the files of other suites: each process of `-n` would take 20 seconds to collect them all."""
+    if config.option.quick_only and collection_path.name in OF_CPYTHON:
+        return True
     wanted = config.option.suite
     if not wanted or not collection_path.match("test_*.py"):
         return None
