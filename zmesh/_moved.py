@@ -76,7 +76,6 @@ _MOVED_SINCE_0_5 = {
     "zmesh.data._engine.lazy_modules": "zmesh.data._engine.base.lazy_modules",
     "zmesh.data._engine.lists": "zmesh.data._engine.computation.lists",
     "zmesh.data._engine.operations": "zmesh.data._engine.operators.operations",
-    "zmesh.data._engine.optional_keys": "zmesh.data._engine.tables.optional_keys",
     "zmesh.data._engine.options": "zmesh.data._engine.operators.options",
     "zmesh.data._engine.pieces": "zmesh.data._engine.tables.pieces",
     "zmesh.data._engine.polars_expressions": "zmesh.data._engine.computation.polars_expressions",

@@ -2,14 +2,9 @@
 
 import contextlib
 import copy
-import csv
 import functools
-import io
 import json
-import pickle
 import sqlite3
-import subprocess
-import sys
 
 import pytest
 
@@ -22,7 +17,6 @@ import numpy as np  # noqa: E402
 
 import zmesh  # noqa: E402
 from zmesh import data  # noqa: E402
-from zmesh._base.pickling import cloud_dumps  # noqa: E402
 from zmesh.data.expressions import lit  # noqa: E402
 
 # Integers
@@ -121,62 +115,13 @@ def union():
         lambda rows: rows.union(data.from_items([{"z": 1}])).limit(2),
     ],
 )
-def test_the_in_operator_distinguishes_the_inputs_of_a_union(step):
+def test_the_rows_and_batches_of_a_union_have_all_its_columns(step):
     rows = step(union())
-    seen = rows.map(lambda row: {"seen": ["a" in row, "b" in row, row.get("b", 0) == 0, row["b"] is None]})
-    assert [row["seen"] for row in seen.take_all()] == [[True, False, True, True], [False, True, False, False]]
-    assert ["a" in row for row in rows.iter_rows()] == [True, False]
-    assert rows.map_batches(lambda batch: {"a": ["a" in batch]}).take_all() == [{"a": True}, {"a": False}]
-
-
-@pytest.mark.parametrize("reader", ["program", "map"])
-@pytest.mark.parametrize(
-    ("read", "expected"),
-    [
-        (lambda row: "b" in row, False),
-        (lambda row: row.get("b", 7), 7),
-        (lambda row: row.pop("b", 7), 7),
-        (lambda row: row.setdefault("b", 7), 7),
-        (lambda row: len(row.keys()), 3),
-        (lambda row: ["a" in row, "c" in row, row.get("a", 7), row.get("b"), row["b"]].count(None), 3),
-        (lambda row: [row.get("b", None), row.pop("b", None), len(row.keys())].count(None), 2),
-        (lambda row: (row.setdefault("b"), "b" in row, len(row.items()))[1], True),
-        (lambda row: (row.__setitem__("b", None), "b" in row)[1], True),
-        (lambda row: (row.update(b=None), "b" in row)[1], True),
-        (lambda row: "b" in row | {"b": None}, True),
-        (lambda row: "b" in row.__ior__({"b": None}), True),
-    ],
-)
-def test_a_padded_union_column_is_hidden_until_it_is_assigned(reader, read, expected):
-    rows = union().limit(1)
-    for _ in range(2):
-        row = rows.map(lambda row: {"x": read(row)}).take(1)[0] if reader == "map" else {"x": read(rows.take(1)[0])}
-        assert row == {"x": expected}
-
-
-@pytest.mark.parametrize("value", [5, "text"])
-def test_a_padded_column_that_is_filled_in_place_is_present(value):
-    def fill(batch):
-        batch["b"][:] = value
-        return {"b": batch.get("b", [None])}
-
-    rows = data.range(1).union(data.from_items([{"id": 1, "b": value}])).map_batches(fill, zero_copy_batch=False)
-    assert rows.take_all() == [{"b": value}] * 2
-
-
-@pytest.mark.parametrize(
-    "step",
-    [
-        lambda rows: rows.repartition(1),
-        lambda rows: rows.sort("id").repartition(1),
-        lambda rows: rows.map_batches(lambda batch: batch, batch_size=2),
-        lambda rows: rows.map(lambda row: row.update(b=None) or row),
-        lambda rows: rows.map_batches(lambda batch: batch.update(b=[None]) or batch),
-    ],
-)
-def test_an_explicit_null_is_not_treated_as_union_padding(step):
-    rows = data.range(1).union(data.from_arrow(pa.table({"id": [1], "b": pa.array([None], "int64")})))
-    assert "b" in step(rows).take_all()[1]
+    seen = rows.map(lambda row: {"seen": [type(row) is dict, "a" in row, row.get("b", 0) is None]})
+    assert [row["seen"] for row in seen.take_all()] == [[True, True, True], [True, True, False]]
+    assert [(type(row), row["a"], row["b"]) for row in rows.iter_rows()] == [(dict, None, None), (dict, None, 5)]
+    batches = rows.map_batches(lambda batch: {"a": [type(batch) is dict and "a" in batch]})
+    assert batches.take_all() == [{"a": True}] * 2
 
 
 def test_other_consumers_accept_the_rows_of_a_union(tmp_path):
@@ -192,95 +137,44 @@ def test_other_consumers_accept_the_rows_of_a_union(tmp_path):
     union().write_sql("insert into items values(?, ?, ?)", connect)
 
 
-def test_the_rows_of_a_union_equal_dicts_with_and_without_the_other_columns(tmp_path):
-    rows, padded = union().take_all(), [{"id": 1, "a": None, "b": None}, {"id": 2, "a": None, "b": 5}]
-    assert rows == [{"id": 1, "a": None}, {"id": 2, "b": 5}]
-    assert rows == json.loads(json.dumps(rows)) == padded
-    assert rows[0] != {"id": 1}
-    csv.DictWriter(io.StringIO(), rows[0].keys()).writerows(rows)
-    assert zmesh.get(zmesh.remote(lambda row: ("b" in row, row["b"])).remote(rows[0])) == (False, None)
-    assert (rows[0].copy().pop("b", 3), rows[0].setdefault("b", 4), "b" in rows[0]) == (3, 4, True)
-    union().write_parquet(tmp_path)
-    assert ["b" in row for row in data.read_parquet(tmp_path).take_all()] == [True, True]
-
-
-@pytest.mark.parametrize(
-    "step",
-    [
-        lambda rows: rows.map(lambda row: {"a": "a" in row.keys()}),  # noqa: SIM118
-        lambda rows: rows.map_batches(lambda part: {"a": ["a" in part.columns]}, batch_format="pandas"),
-    ],
-)
-def test_a_function_that_lists_the_columns_of_a_union_sees_all_of_them(step):
-    assert step(union()).take_all() == [{"a": True}] * 2
-
-
 # Dicts
 
 FACTS = [{"page": "a", "items": [{"n": 1}]}, {"page": "b", "coupon": "X", "items": [{"n": 2, "gift": True}]}]
 
 
 def events():
-    return data.from_items([{"facts": facts} for facts in FACTS], override_num_blocks=2)
+    return data.from_items(
+        [{"id": number, "facts": facts} for number, facts in enumerate(FACTS)], override_num_blocks=2
+    )
 
 
-def test_an_optional_key_is_none_wherever_a_dict_reaches_user_code():
-    def read(facts):
-        return [facts["coupon"] is None, facts["items"][0]["gift"] is None, "coupon" not in facts]
+def test_a_dict_has_its_own_keys_wherever_it_reaches_user_code():
+    def describe(facts):
+        return repr([type(facts), type(facts["items"][0]), [*facts], [*facts["items"][0]]])
 
-    def edit(row):
-        row["facts"]["seen"] = True
-        return {"facts": row["facts"]}
+    def describe_batch(batch):
+        return {"seen": [describe(cell) for cell in batch["facts"]]}
 
-    def read_batch(batch):
-        return {"read": [read(cell) for cell in batch["facts"]]}
-
-    expected = [[True] * 3, [False] * 3]
-    for rows in (events(), events().map(dict), events().map(edit), events().repartition(1)):
-        copies = copy.deepcopy(rows.take_all()), zmesh.get(zmesh.put(rows.take()))
-        for received in (rows.take_all(), *copies):
-            assert [read(row["facts"].copy()) for row in received] == expected
-        assert [row["facts"]["coupon"] for row in rows.iter_rows()] == [None, "X"]
+    expected = [describe(facts) for facts in FACTS]
+    for rows in (events(), events().map(dict), events().repartition(1), events().sort("id")):
+        assert [row["facts"] for row in rows.take_all()] == [row["facts"] for row in rows.iter_rows()] == FACTS
         for batch in (rows.take_batch(), rows.to_pandas()):
-            assert read_batch(batch)["read"] == expected
-        for mapped in (rows.map(lambda row: {"read": read(row["facts"])}), rows.map_batches(read_batch)):
-            assert [row["read"] for row in mapped.take_all()] == expected
-    assert events().filter(lambda row: row["facts"]["coupon"]).count() == 1
-    assert zmesh.get(zmesh.remote(read).remote(events().take(1)[0]["facts"])) == expected[0]
+            assert describe_batch(batch)["seen"] == expected
+        for mapped in (rows.map(lambda row: {"seen": describe(row["facts"])}), rows.map_batches(describe_batch)):
+            assert [row["seen"] for row in mapped.take_all()] == expected
+    with pytest.raises(KeyError, match="coupon"):
+        events().repartition(1).filter(lambda row: row["facts"]["coupon"]).count()
 
 
-def test_a_dict_keeps_its_own_keys():
-    facts = events().take(1)[0]["facts"]
-    assert facts["coupon"] is None
-    assert (repr(facts), json.dumps(facts), facts.get("coupon", 0)) == (repr(FACTS[0]), json.dumps(FACTS[0]), 0)
-    assert facts == FACTS[0]
-    assert facts == {"page": "a", "coupon": None, "items": [{"n": 1, "gift": None}]}
-    assert facts != FACTS[0] | {"coupon": "X"}
-    assert facts != FACTS[0] | {"other": None}
-    assert facts.pop("coupon") is None
-    for key in ("coupon", "misspelled"):
-        with pytest.raises(KeyError):
-            facts[key]
+def test_a_dict_that_occurs_twice_in_a_cell_becomes_two():
+    rows = data.from_items([{"items": [{"n": 1}] * 2}, {"items": [{"gift": True}]}], override_num_blocks=1)
+    first, second = rows.take(1)[0]["items"]
+    assert first is not second
 
 
 def test_the_size_of_a_dict_does_not_grow_with_the_keys_of_the_others():
     counts = data.from_items([{"words": {f"word {number}": 1}} for number in range(1000)])
     assert counts.map(lambda row: {"moved": row["words"]}).size_bytes() < 100 * 1000
-
-
-def test_rows_unpickle_as_plain_dicts_without_zmesh(tmp_path):
-    rows = events().take_all() + union().take_all()
-    program = "import pickle, sys; rows = pickle.load(sys.stdin.buffer); print(rows, type(rows[-1]))"
-    output = subprocess.check_output([sys.executable, "-c", program], input=cloud_dumps(rows), cwd=tmp_path)
-    assert output.decode() == f"{rows} {dict}\n"
-
-
-def test_the_pickles_of_a_program_hold_plain_dicts():
-    rows = events().take_all() + union().take_all()
-    loaded = pickle.loads(pickle.dumps(rows))
-    assert repr(loaded) == repr(rows)
-    assert {type(loaded[0]["facts"]), type(loaded[0]["facts"]["items"][0]), type(loaded[-1])} == {dict}
-    assert ["b" in row for row in copy.deepcopy(rows[-2:])] == [False, True]
 
 
 def test_yaml_and_torch_accept_rows(tmp_path):

@@ -4,6 +4,7 @@ import importlib
 import pickle
 import pkgutil
 import re
+import subprocess
 import sys
 import tarfile
 import types
@@ -11,9 +12,11 @@ import types
 import pytest
 
 import zmesh._runtime.values
+from tests.releases.history import LAST_RELEASE, extract_release
 from tests.releases.stored_cases import CASES, HOLD_BYTECODE, KILLED
 from tests.releases.stored_fixtures import FIXTURES, run_case
 from zmesh import stored, tune
+from zmesh.util.checkpoint import Store
 
 NEEDS = {"memo": "joblib", "rl": "gymnasium", "tune_optuna": "optuna"}
 NEEDS |= {"sentinels": "joblib", "rl_replay": "gymnasium", "ragged_arrays": "polars", "tune_on_a_filesystem": "pyarrow"}
@@ -106,3 +109,25 @@ def test_pickles_of_both_formats_open_after_a_module_has_moved(monkeypatch):
 def test_a_name_from_a_newer_release_is_reported():
     with pytest.raises(AttributeError, match=r"needs tuner:Future.*upgrade zmesh"):
         stored.find("tuner:Future")
+
+
+STORE_ROWS = """
+import sys, zmesh
+from zmesh import data
+from zmesh.util.checkpoint import Store
+
+cells = data.from_items([{"facts": {"page": "a"}}, {"facts": {"coupon": "X"}}], override_num_blocks=1).take_all()
+rows = data.range(1).union(data.from_items([{"id": 1, "b": 5}])).take_all()
+assert type(cells[0]["facts"]) is not dict and type(rows[0]) is not dict
+Store(sys.argv[1]).save("rows", cells + rows)
+"""
+
+
+@pytest.mark.slow
+def test_the_dict_subclasses_in_rows_of_0_5_0_open_as_plain_dicts(tmp_path):
+    pytest.importorskip("polars")
+    release = extract_release(LAST_RELEASE, tmp_path / "release")
+    subprocess.run([sys.executable, "-c", STORE_ROWS, tmp_path / "store"], cwd=release, check=True)
+    rows = Store(tmp_path / "store").load("rows")
+    assert rows == [{"facts": {"page": "a"}}, {"facts": {"coupon": "X"}}, {"id": 0, "b": None}, {"id": 1, "b": 5}]
+    assert type(rows[0]["facts"]) is type(rows[2]) is dict

@@ -59,14 +59,6 @@ class Call:
         return self._reduced
 
 
-def new_sparse_dict(state: tuple[dict[Any, Any], bool, dict[Any, Any]]) -> dict[Any, Any]:
-    """Rebuild a dict of `sparse_dicts`. Their pickles look for this function among the modules that are loaded."""
-    from zmesh._base.sparse_dicts import Padded, Unpadded
-
-    items, is_padded, optional = state
-    return (Padded if is_padded else Unpadded).of(items, optional)
-
-
 class LimitedFile:
     """Discards what is written, and raises OverflowError after `bytes_left` bytes."""
 

@@ -53,7 +53,6 @@ from zmesh.data._engine.base.task_context import record_division
 from zmesh.data._engine.computation import arithmetic, kernels, lists, temporal
 from zmesh.data._engine.conversion import arrow_numpy, categories
 from zmesh.data._engine.conversion.block_builder import build_column
-from zmesh.data._engine.tables import optional_keys
 from zmesh.data._engine.tables.schemas import concat_tables, unify_schemas
 from zmesh.data._types import (
     TypeLike,
@@ -785,9 +784,7 @@ def with_columns(expressions: Mapping[str, Expr], table: Table, task: Any, step:
         return table.with_columns(kernels.as_frame(added).get_columns())
     table = kernels.as_table(table)
     columns = dict(zip(table.column_names, table.columns, strict=True)) | computed
-    return optional_keys.keep_padding(
-        [name for name in optional_keys.padding(table) if name not in computed], pa.table(columns)
-    )
+    return pa.table(columns)
 
 
 def _evaluate(table: Table, expression: Expr, step: int | None) -> Any:

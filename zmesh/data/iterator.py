@@ -19,11 +19,9 @@ from zmesh.data._engine.conversion.batch_formats import (
     stack_arrays,
     to_batch,
     to_rows,
-    with_structs,
 )
 from zmesh.data._engine.conversion.block_builder import convert_value
 from zmesh.data._engine.operators.columns import Schema
-from zmesh.data._engine.tables import optional_keys
 from zmesh.data._engine.tables.pieces import Block
 from zmesh.data._engine.tables.schemas import concat_tables, rebatch
 from zmesh.data._types import (
@@ -188,7 +186,7 @@ class DataIterator:
 
         def rows() -> Iterator[Row]:
             for table in tables:
-                yield from to_rows(optional_keys.mark_padding(with_structs(table), optional_keys.padding(table)))
+                yield from to_rows(table)
 
         return _Reiterable(rows)
 

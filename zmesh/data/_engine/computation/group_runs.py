@@ -15,7 +15,6 @@ import pyarrow as pa
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.computation import kernels
 from zmesh.data._engine.conversion import arrow_numpy
-from zmesh.data._engine.tables import optional_keys
 
 GROWTH = 8  # each run has this many times the groups of the previous one, so a limit needs few calls
 GROUPS_MAX = 4096  # the maximum number of groups in a run
@@ -45,7 +44,7 @@ class GroupRun:
     @property
     def converts_at_once(self) -> bool:
         """Whether a slice of each column's array equals the array of that slice. With nulls, dtypes may differ."""
-        return not optional_keys.padding(self.table) and all(map(_converts_at_once, self.table.columns))
+        return all(map(_converts_at_once, self.table.columns))
 
 
 def _converts_at_once(column: pa.ChunkedArray) -> bool:

@@ -1,5 +1,6 @@
 """Converts Arrow tables into what user code receives: NumPy or pandas batches, and rows."""
 
+import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -9,10 +10,8 @@ import pyarrow as pa
 from zmesh import stored
 from zmesh._api import internal
 from zmesh._base.extras import require
-from zmesh._base.sparse_dicts import Padded
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.conversion import arrow_numpy, categories
-from zmesh.data._engine.tables import optional_keys
 from zmesh.data._engine.tables.blocks import (
     EXACT_MAX,
     Dicts,
@@ -68,9 +67,7 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False, 
                 frame.insert(index, name, pandas.Series(custom_columns[name], index=frame.index, dtype=dtype))
         return frame
     arrays = {name: column_to_numpy(table[name]) for name in table.column_names}
-    arrays = {name: array.copy() if writable and not array.flags.writeable else array for name, array in arrays.items()}
-    padding = optional_keys.padding(table)
-    return Padded.of(arrays, {name: arrays[name] for name in padding}) if padding else arrays
+    return {name: array.copy() if writable and not array.flags.writeable else array for name, array in arrays.items()}
 
 
 def _categorical(array: pa.DictionaryArray) -> Any:
@@ -93,7 +90,7 @@ def with_structs(table: Table) -> Table:
             except pa.ArrowException, OverflowError:  # the values of a key have no common type
                 values = Objects().wrap_array(single_chunk(table[index]).storage)
             table = table.set_column(index, field.name, values)
-    return optional_keys.mark_padding(table, ())
+    return table
 
 
 def column_to_cells(column: pa.ChunkedArray) -> Any:
@@ -114,7 +111,7 @@ def column_to_numpy(chunks: pa.ChunkedArray) -> Any:
     if isinstance(kind, pa.FixedShapeTensorType) and not chunks.null_count:
         return _stacked(chunks)
     if is_tensor_or_object(kind):
-        read = {RaggedTensor: _ragged, Objects: _objects, Dicts: _dicts}.get(type(kind), _nullable_tensors)
+        read = {RaggedTensor: _ragged, Objects: _objects, Dicts: _objects}.get(type(kind), _nullable_tensors)
         cells = np.empty(len(chunks), dtype=object)
         for index, cell in enumerate(read(chunks)):
             cells[index] = cell
@@ -197,11 +194,6 @@ def _load_object(pickled: pa.Buffer) -> Any:
         return stored.loads(memoryview(pickled))
 
 
-def _dicts(chunks: pa.ChunkedArray) -> Iterator[Any]:
-    convert = optional_keys.unpadder(chunks.type.arrow_type)
-    return _objects(chunks) if convert is None else map(convert, _objects(chunks))
-
-
 def to_arrays(table: Table, column: str | None) -> Any:
     """Return {name: array} for a table, or only the array of `column` if that is given."""
     if column is None:
@@ -216,11 +208,9 @@ def to_rows(table: Table) -> Iterator[dict[str, Any]]:
 
 
 def rows_from_cells(table: Table, columns: Sequence[Any]) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a table, given `column_to_cells` of each column."""
-    names, padding = table.column_names, dict.fromkeys(optional_keys.padding(table))
-    for values in zip(*columns, strict=True) if columns else [()] * len(table):
-        row = dict(zip(names, values, strict=True))
-        yield Padded.of(row, padding) if padding else row
+    """Return the rows of a table, given `column_to_cells` of each column."""
+    values = zip(*columns, strict=True) if columns else itertools.repeat((), len(table))
+    return map(dict, map(zip, itertools.repeat(table.column_names), values))
 
 
 def check_batch_format(batch_format: Any) -> None:

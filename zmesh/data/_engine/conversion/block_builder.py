@@ -15,7 +15,6 @@ from zmesh._base import pickling
 from zmesh.data._engine.base.aliases import Column, Table
 from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.conversion.batch_formats import column_to_cells
-from zmesh.data._engine.tables import optional_keys
 from zmesh.data._engine.tables.blocks import (
     EXACT_MAX,
     Dicts,
@@ -187,7 +186,7 @@ def _from_list(values: list[Any], name: str, caller: str) -> Column:
         if type(first).__module__.startswith("pandas") and type(first).__name__ in ("Period", "Interval"):
             return pa.array(sys.modules["pandas"].array(values))
         if _contains_dict(first):
-            inferred = optional_keys.with_optional_fields(pa.infer_type(values), values)
+            inferred = pa.infer_type(values)
             if _has_uneven_keys(values, inferred):
                 return _dict_column(values, inferred)  # avoids building a struct with a field for every key
         if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
@@ -356,9 +355,17 @@ def _describe_coercion(values: list[Any], kind: pa.DataType) -> str | None:
 
 def object_column(values: Iterable[Any], kind: Objects | Dicts | None = None) -> Column:
     """Return a column of Python objects."""
-    values = map(optional_keys.plain, values) if isinstance(kind, Dicts) else values
+    values = map(_unshared, values) if isinstance(kind, Dicts) else values
     cells = [None if value is None else pickling.cloud_dumps(value) for value in values]
     return pa.ExtensionArray.from_storage(kind or Objects(), pa.array(cells, pa.binary()))
+
+
+def _unshared(value: Any) -> Any:
+    """Copy nested dicts and lists, so that a part that occurs twice in a cell becomes two parts, as in a struct."""
+    if type(value) is dict:
+        return {key: _unshared(item) if isinstance(item, dict | list) else item for key, item in value.items()}
+    is_nested = type(value) is list and any(isinstance(item, dict | list) for item in value)
+    return [*map(_unshared, value)] if is_nested else value
 
 
 def _nanoseconds(value: Any) -> int:

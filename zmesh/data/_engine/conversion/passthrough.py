@@ -9,7 +9,6 @@ returns, because NumPy and pandas would silently overflow a narrower type in a l
 they would convert a mix of uint64 and int64 to floats.
 """
 
-import copyreg
 import io
 import operator
 import pickle
@@ -21,12 +20,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh._base.sparse_dicts import Unpadded
 from zmesh.data._engine.base.aliases import Column, Table
 from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.conversion.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
 from zmesh.data._engine.conversion.block_builder import from_batch, from_rows, from_series, is_masked
-from zmesh.data._engine.tables import blocks, optional_keys
+from zmesh.data._engine.tables import blocks
 
 _TIMESTAMP_DTYPES = [f"datetime64[{unit}]" for unit in ("s", "ms", "us", "ns")]
 _INFERRED_TYPES = (pa.null(), pa.bool_(), pa.int64(), pa.float64(), pa.string(), pa.binary())
@@ -66,7 +64,6 @@ class RowInput:
 
     def __init__(self, table: Table) -> None:
         cells = [column_to_cells(column) for column in table.columns]
-        self._padding = optional_keys.padding(table)
         self.rows = rows_from_cells(table, cells)
         self._cells = {
             name: _Cells(column, values, partial(column_to_cells, column))
@@ -76,7 +73,7 @@ class RowInput:
 
     def to_table(self, rows: Sequence[Any], caller: str) -> Table:
         """Convert rows that the function has returned."""
-        return optional_keys.keep_padding(self._padding, from_rows(rows, caller, self._restore), rows)
+        return from_rows(rows, caller, self._restore)
 
     def _restore(self, name: str, values: list[Any]) -> Column | None:
         column = self._cells[name].find(values) if name in self._cells else None
@@ -131,7 +128,7 @@ class BatchInput:
             index = table.schema.get_field_index(field.name) if isinstance(field.type, blocks.Dicts) else -1
             if index >= 0 and table[index].equals(self.batch[field.name]):
                 table = table.set_column(index, field.name, self.table[field.name])
-        return optional_keys.keep_padding(optional_keys.padding(self.table), table, [batch])
+        return table
 
     def _restore(self, name: str, values: Any) -> Column | None:
         is_same_array = id(values) in self._names
@@ -247,7 +244,6 @@ def _are_equal(values: list[Any], others: list[Any]) -> bool:
     for stream, cells in zip(streams, (values, others), strict=True):
         pickler = pickle.Pickler(stream, protocol=4)  # protocol 5 records whether an array is writable
         pickler.fast = True  # disable the memo, so that object identity does not affect the pickle
-        pickler.dispatch_table = {**copyreg.dispatch_table, Unpadded: lambda cell: (dict, (dict(cell),))}
         try:
             pickler.dump(cells)
         except Exception:  # the function has added something that Arrow never returns

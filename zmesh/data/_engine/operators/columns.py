@@ -18,7 +18,7 @@ from zmesh.data._engine.computation.sorting import Order
 from zmesh.data._engine.conversion import arrow_numpy, categories
 from zmesh.data._engine.conversion.batch_formats import to_batch
 from zmesh.data._engine.conversion.block_builder import align, build_column, from_series
-from zmesh.data._engine.tables import blocks, optional_keys
+from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.pieces import Block
 from zmesh.data._engine.tables.schemas import conform, unify_schemas
 
@@ -89,9 +89,8 @@ def reorder(names: Sequence[str], table: Table, task: TaskContext) -> Table:
 
 def with_nulls(types: Mapping[str, pa.DataType], table: Table, task: TaskContext) -> Table:
     """Return the table with these columns first; those that it lacks are nulls of the given types."""
-    padding = [*optional_keys.padding(table), *(name for name in types if name not in table.column_names)]
     schema = pa.schema({**types, **{field.name: field.type for field in table.schema}})
-    return optional_keys.mark_padding(conform(table, schema), padding)
+    return conform(table, schema)
 
 
 def drop(names: Sequence[str], table: Table, task: TaskContext) -> Table:

@@ -13,7 +13,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh._base.sparse_dicts import Padded, Unpadded
 from zmesh.data._engine.base.aliases import Frame, Table
 from zmesh.data._engine.base.allocators import size_of
 from zmesh.data._engine.base.lazy_modules import asyncio
@@ -484,6 +483,6 @@ def _checked_rows(rows: Any) -> Any:
 
 def _copied(row: Any) -> Any:
     """Return a copy of a row, because the function may reuse its dict for the next row."""
-    if type(row) in (dict, Padded, Unpadded):
+    if type(row) is dict:
         return row.copy()
     return dict(row) if isinstance(row, Mapping) else row

@@ -11,7 +11,6 @@ from zmesh.data._engine.base.lazy_modules import pc
 from zmesh.data._engine.conversion import categories
 from zmesh.data._engine.conversion.batch_formats import column_to_cells, column_to_numpy
 from zmesh.data._engine.conversion.block_builder import object_column, ragged_column
-from zmesh.data._engine.tables import optional_keys
 from zmesh.data._engine.tables.blocks import (
     PER_TABLE,
     Dicts,
@@ -63,9 +62,6 @@ def _concat_as(tables: Sequence[Table], schema: pa.Schema) -> Table:
     for index, field in enumerate(schema):
         if categories.is_ordered(field.type):
             table = table.set_column(index, field.name, categories.unify(table[index]))
-    if marked := optional_keys.padding(table):  # Arrow copies the marks of the first table
-        common = set(marked).intersection(*map(optional_keys.padding, filter(len, tables)))
-        table = optional_keys.mark_padding(table, [*common])
     return table
 
 
