@@ -185,12 +185,11 @@ def test_what_a_function_is_given_stays_shared_with_the_program():
 
 
 @pytest.mark.usefixtures("two_cpus")
-def test_rows_that_can_behave_differently_share_no_key():
-    dicts = [[{"a": 1, "b": None}, {"a": 1}], [{"c": 1}, {"a": 1}]]
-    values = [row["f"] for one in dicts for row in data.from_items([{"f": f} for f in one]).take_all()]
-    values += data.from_items([{"a": 1}]).union(data.from_items([{"b": 1}])).take(1)
-    keys = [*map(key, [*values, {"a": 1}])]
-    assert len({*keys}) == len(keys)
+def test_a_row_has_the_key_of_an_equal_dict():
+    dicts = [{"a": 1, "b": None}, {"a": 1}, {"c": 1}]
+    values = [row["f"] for row in data.from_items([{"f": value} for value in dicts]).take_all()]
+    values += data.from_items([{"a": 2}]).union(data.from_items([{"b": 1}])).take(1)
+    assert [*map(key, values)] == [*map(key, [*dicts, {"a": 2, "b": None}])]
 
 
 def test_a_delta_table_is_identified_by_its_version(tmp_path):

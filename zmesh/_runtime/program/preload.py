@@ -123,7 +123,8 @@ def preload_modules(order: dict[str, Any]) -> bool:
         order: {"modules": module names, "cpus": CPUs per worker, "config": the driver's `program_context()` or {}}.
     """
     variables = order["config"].get("env_vars", {})
-    if variables.keys() & {*gpus.VARIABLES, "TMPDIR", "TZ"}:  # a worker does more for these than to set them
+    if special := variables.keys() & {*gpus.VARIABLES, "TMPDIR", "TZ"}:  # a worker does more than to set these
+        _log_refusal(order["modules"], f"the program sets {', '.join(sorted(special))} for its workers")
         return False
     if order["config"]:
         ProgramFiles().take_over(order["config"])
@@ -144,11 +145,14 @@ def preload_modules(order: dict[str, Any]) -> bool:
     if problem and not with_ids:
         gc.collect()  # garbage may hold descriptors; after large imports, this takes a twentieth of their time
         problem = _leftovers(before)
-    if problem:  # for the node's log
-        print(
-            f"each worker imports {', '.join(order['modules'])} itself, because {problem}", file=sys.stderr, flush=True
-        )
+    if problem:
+        _log_refusal(order["modules"], problem)
     return not problem
+
+
+def _log_refusal(modules: list[str], reason: str) -> None:
+    """Write to the node's log why workers cannot share an import."""
+    print(f"each worker imports {', '.join(modules)} itself, because {reason}", file=sys.stderr, flush=True)
 
 
 def _leftovers(before: dict[int, str]) -> str:
