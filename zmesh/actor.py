@@ -248,7 +248,8 @@ class ActorClass[C]:
             session is None
             or session.closed
             or session.group is not self._group
-            or (captured is not None and captured.is_stale())
+            # An actor would keep an old value for life, and loading the variables takes it longer than comparing them.
+            or (captured is not None and captured.is_stale(exactly=True))
         ):
             from zmesh._api import functions as api
 

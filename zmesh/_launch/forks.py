@@ -9,11 +9,11 @@ import types
 from time import monotonic, thread_time
 from typing import Any
 
+from zmesh._base.generators import is_private_generator
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import is_user_module
 from zmesh._launch import imports, report
 from zmesh._launch.routes import Route, StaysLocal, check_paths
-from zmesh._runtime.program.surprises import is_generator
 from zmesh._runtime.values import module_state
 
 _MACHINERY = {"cloudpickle", "dill", "joblib", "multiprocess", "pathos", "tqdm"}  # their variables hold pools and locks
@@ -149,7 +149,7 @@ class Fork:
         contents = self._own[module].contents(name)
         if self._is_forked and any(map(_is_open_for_writing, contents)):
             return f"its workers share the open file in `{module}.{name}`"
-        if not self._is_forked and any(map(is_generator, contents)):
+        if not self._is_forked and any(map(is_private_generator, contents)):
             return f"each of its workers creates its own random generator in `{module}.{name}`"
         return ""
 

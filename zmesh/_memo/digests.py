@@ -22,6 +22,7 @@ from typing import Any
 from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
+from zmesh._base.generators import is_global_generator
 from zmesh._base.user_modules import is_user_module
 from zmesh._memo.imports import imported_code
 from zmesh._memo.keys import ALWAYS_CHANGED, Digest, file_stamp, files_of, have_changed
@@ -33,7 +34,6 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import sentinels, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import resolve_lazy_imports
-from zmesh._runtime.values.reducers import is_global_generator
 from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 
 _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")

@@ -165,7 +165,7 @@ def test_a_large_variable_that_changes_between_rounds_is_current_and_within_one_
     run(f"""
 import numpy, pytest
 from zmesh._runtime.values import snapshots
-snapshots.CHEAP_S = snapshots.BUDGET_S = snapshots.BUDGET_SHARE = 0
+snapshots.CHEAP_S = snapshots.BUDGET_MAX_S = snapshots.BUDGET_SHARE = 0
 {INIT}
 def with_tasks(function):
     task = zmesh.remote(function)
@@ -186,4 +186,14 @@ for make in with_tasks, lambda function: lambda pool=zmesh.Executor(1): pool.sub
         with pytest.raises(zmesh.exceptions.SerializationError, match="`grid` was changed in place"):
             future.result()
     assert submit().result() == 1
+
+grid = numpy.zeros(3)
+@zmesh.remote(num_cpus=0)
+class Reader:
+    def read(self):
+        return grid[0]
+readers = [Reader.remote() for _ in range(3)]
+grid += 1
+readers.append(Reader.remote())
+assert zmesh.get([reader.read.remote() for reader in readers]) == [0, 0, 0, 1]
 """)

@@ -10,7 +10,6 @@ import pytest
 
 from tests.until import HANGS_S
 from zmesh._runtime.session.function_cache import FunctionCache
-from zmesh._runtime.values import snapshots
 
 SCRIPT = """
 rate, items, table = 0, [], np.zeros(10_000)
@@ -34,9 +33,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_cached_pickle_behaves_like_the_current_function(seed, monkeypatch):
-    for name in ("CHEAP_S", "BUDGET_S", "BUDGET_SHARE"):
-        monkeypatch.setattr(snapshots, name, 0.0)
+def test_cached_pickle_behaves_like_the_current_function(seed):
     rng, cache, space = random.Random(seed), FunctionCache(), {"np": np, "__name__": "script"}
     exec(SCRIPT, space)
     for number in range(40):
@@ -71,22 +68,3 @@ for SCALE, Point.offset, step in (1, 0, "a"), (2, 0, ""), (2, 5, ""), (2, 5, "b"
 
 def test_a_dataclass_is_pickled_once_until_it_changes():
     subprocess.run([sys.executable, "-c", DATACLASS], check=True, timeout=HANGS_S)
-
-
-@pytest.mark.parametrize("count", [1, 6, 50])
-def test_comparisons_take_a_bounded_share_however_many_variables_are_large(count, monkeypatch):
-    clock, record_of = {"now": 0.0, "comparing": 0.0}, snapshots.record_of
-
-    def slow_record_of(*arguments):
-        clock.update(now=clock["now"] + 0.01, comparing=clock["comparing"] + 0.01)
-        return record_of(*arguments)
-
-    monkeypatch.setattr(snapshots, "record_of", slow_record_of)
-    monkeypatch.setattr(snapshots, "perf_counter", lambda: clock["now"])
-    monkeypatch.setattr(snapshots, "_budget", snapshots._Budget())
-    monkeypatch.setattr(snapshots, "postponed", {})
-    variables = [snapshots.Snapshot("grid", np.zeros(3)) for _ in range(count)]
-    for _ in range(2000):
-        clock["now"] += 0.01
-        assert not any(variable.changed() for variable in variables)
-    assert clock["comparing"] < snapshots.BUDGET_S + 2 * count * 0.01 + snapshots.BUDGET_SHARE * 20 + 0.02

@@ -1,7 +1,7 @@
 """A snapshot detects every change in place that a worker would see."""
 
+import contextlib
 import functools
-import itertools
 import random
 import threading
 import types
@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from zmesh._runtime.values import snapshots
+from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
 from zmesh.exceptions import SerializationError
 
@@ -98,37 +99,121 @@ def test_cyclic_values_are_supported():
     assert snapshot.changed()
 
 
-@pytest.fixture
-def slow_clock(monkeypatch):
-    """Every reading of the clock takes 0.1 s, and so does every comparison."""
-    monkeypatch.setattr(snapshots, "perf_counter", functools.partial(next, itertools.count(0, 0.1)))
-    monkeypatch.setattr(snapshots, "postponed", {})
-
-
-@pytest.mark.parametrize("is_called_again", [False, True])
-def test_a_change_after_a_postponed_comparison_raises_for_the_calls_since(slow_clock, monkeypatch, is_called_again):
-    monkeypatch.setattr(snapshots.PROCESS, "next_call", itertools.count(10).__next__)
-    table = np.zeros(3)
+def test_a_change_beyond_the_exact_part_is_found(monkeypatch):
+    monkeypatch.setattr(snapshots, "EXACT_BYTES_MAX", 1000)
+    table = np.zeros(1000)
     snapshot = Snapshot("table", table)
-    while len(snapshots.postponed) < 2:
-        assert not snapshot.changed()
-    table[0] = 1
-    if is_called_again:
-        with pytest.raises(SerializationError, match="`table` was changed in place"):
-            any(snapshot.changed() for _ in range(20))  # the budget refills
-    for _ in range(2):
-        with pytest.raises(SerializationError, match="`table` was changed in place"):
-            snapshots.check_result(10)
-    snapshots.check_result(9)
-    snapshots.check_result(11)
+    assert not snapshot.changed()
+    table[-1] = 1
     assert snapshot.changed()
 
 
-def test_forced_comparison_detects_changes_even_if_comparing_is_slow(slow_clock, caplog):
-    table = np.zeros(3)
-    snapshot = Snapshot("table", table)
-    snapshot.compare_always()
-    assert not any(snapshot.changed() for _ in range(100))
-    table[0] = 1
-    assert snapshot.changed()
-    assert not caplog.messages
+class Program:
+    """Submits calls that use some arrays, on a clock that advances only by its own work and by comparisons."""
+
+    CALL_S = 0.001
+
+    def __init__(self, monkeypatch, count, comparison_s):
+        self.now = self.comparing_s = 0.0
+        self.received = []  # for each call, the version of the arrays that it got
+        self.versions = []  # and the one that it should have got
+        self.version = self._pickled_version = 0
+        self.arrays = [np.zeros(3) for _ in range(count)]
+        scan = snapshots.scan
+
+        def slow_scan(*arguments):
+            self.now += comparison_s
+            self.comparing_s += comparison_s
+            scan(*arguments)
+
+        monkeypatch.setattr(snapshots, "scan", slow_scan)
+        monkeypatch.setattr(snapshots, "perf_counter", lambda: self.now)
+        monkeypatch.setattr(snapshots, "_budget", snapshots._Budget())
+        monkeypatch.setattr(snapshots, "postponed", {})
+        monkeypatch.setattr(snapshots.PROCESS, "next_call", lambda: len(self.received))
+        self._captured = None
+        self._capture()
+
+    def _capture(self):
+        self._captured, self._pickled_version = CapturedGlobals(self._captured), self.version
+        for number, value in enumerate(self.arrays):
+            self._captured.add_value(f"array_{number}", value)
+        self._captured.complete()
+
+    def change(self, number=0):
+        self.version += 1
+        self.arrays[number][0] = self.version
+
+    def submit(self):
+        self.now += self.CALL_S
+        if self._captured.outdated():
+            self._capture()
+        self.received.append(self._pickled_version)
+        self.versions.append(self.version)
+        return len(self.received) - 1
+
+    def read(self, call):
+        snapshots.check_result(call)
+        assert self.received[call] == self.versions[call]
+
+
+@pytest.mark.parametrize(("count", "comparison_s"), [(1, 0.01), (8, 0.01), (200, 0.0002)])
+@pytest.mark.parametrize("calls", [300, 10_000])
+@pytest.mark.parametrize("in_flight", [1000, 10_000])
+def test_comparisons_take_a_bounded_share_from_the_first_call(monkeypatch, count, comparison_s, calls, in_flight):
+    program = Program(monkeypatch, count, comparison_s)
+    program.submit()
+    program.change()
+    program.read(0)
+    for _ in range(calls):
+        if (oldest := program.submit() - in_flight) >= 0:
+            program.read(oldest)
+    program.read(calls)
+    forced_s = (6 + 2 * calls / in_flight) * count * comparison_s
+    allowed_s = snapshots.BUDGET_MIN_S + calls * (snapshots.CHEAP_S + snapshots.BUDGET_SHARE * 2 * program.CALL_S)
+    assert program.comparing_s < forced_s + allowed_s
+
+
+def test_changes_between_rounds_are_always_sent_and_cost_little(monkeypatch):
+    program = Program(monkeypatch, 1, 0.01)
+    for _ in range(10):
+        for call in [program.submit() for _ in range(1000)]:
+            program.read(call)
+        program.change()
+    assert program.comparing_s < program.now / 3
+
+
+@pytest.mark.parametrize("seed", range(50))
+def test_no_result_from_an_old_value_is_read(monkeypatch, seed):
+    rng, program = random.Random(seed), Program(monkeypatch, 3, 0.1)
+    program.submit()
+    for action in rng.choices(["submit", "read", "change"], [30, rng.choice([1, 10]), 1], k=300):
+        with contextlib.suppress(SerializationError):
+            if action == "submit":
+                program.submit()
+            elif action == "read":
+                program.read(rng.randrange(len(program.received)))
+            else:
+                program.change(rng.randrange(3))
+
+
+def test_a_call_that_may_depend_on_an_old_value_raises_once(monkeypatch):
+    program = Program(monkeypatch, 1, 1.0)
+    first, _, _ = program.submit(), program.submit(), program.submit()
+    program.change()
+    stale = program.submit()
+    program.read(first)
+    dependent = program.submit()
+    for call in dependent, stale, stale:
+        with pytest.raises(SerializationError, match="`array_0` was changed in place"):
+            program.read(call)
+    program.read(program.submit())
+
+
+def test_a_variable_that_changes_within_a_round_is_compared_before_every_call(monkeypatch):
+    program = Program(monkeypatch, 1, 0.01)
+    for calls in 3, 500, 500:
+        for _ in range(calls):
+            program.submit()
+        program.change()
+    assert program.received == program.versions

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from zmesh._base.generators import is_private_generator
 from zmesh._base.log import warn
 
 WATCHED_MAX = 16
@@ -18,26 +19,12 @@ WATCHED_MAX = 16
 watched: deque[tuple[Any, int, str, str]] = deque(maxlen=WATCHED_MAX)
 _calls = 0  # since the last one arrived
 
-_GENERATORS = {
-    ("numpy.random._generator", "Generator"),
-    ("numpy.random.mtrand", "RandomState"),
-    ("random", "Random"),
-    ("torch._C", "Generator"),
-}
-_GLOBAL_GENERATORS = (("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("torch", "default_generator"))
 _RESEEDING = frozenset(("seed", "manual_seed", "setstate", "set_state", "bit_generator"))
-
-
-def is_generator(value: Any) -> bool:
-    """Return whether a value is a random generator other than the global one of its library."""
-    return (type(value).__module__, type(value).__name__) in _GENERATORS and not any(
-        getattr(sys.modules.get(module), key, None) is value for module, key in _GLOBAL_GENERATORS
-    )
 
 
 def shared_generators(function: types.FunctionType, used: Mapping[str, Any]) -> dict[str, Any]:
     """Return the random generators that a function captures, by name. `used` holds the globals that it uses."""
-    return {name: value for name, value in _captured(function, used) if is_generator(value)}
+    return {name: value for name, value in _captured(function, used) if is_private_generator(value)}
 
 
 def unseeded_generators(

@@ -13,7 +13,6 @@ from zmesh._runtime.values.change_detection import CapturedGlobals
 
 VARIANTS_MAX = 16  # the number of option sets for which a copy of the remote function is cached
 _SCALARS = frozenset((type(None), bool, int, float, str))
-CACHED_BYTES_MAX = 1 << 20  # larger pickles are not cached, because the cache keeps captured values alive
 
 
 @dataclass(slots=True)
@@ -59,7 +58,9 @@ class FunctionCache:
         latest = self._latest
         if latest is None or latest.captured is not captured:
             return False
-        return latest.context == _context() and not latest.captured.outdated(exactly=True)
+        return latest.context == _context() and not (
+            latest.captured.has_edited_function() or latest.captured.outdated()
+        )
 
     def pickle(self, function: Any, retry_classes: Any, name: str, previous: CapturedGlobals | None) -> PickledFunction:
         """Pickle a function, or reuse the cached pickle if no captured value changed. May raise SerializationError."""
@@ -82,7 +83,7 @@ class FunctionCache:
             context,
             Siblings(self.name),
         )
-        self._latest = None if captured.refs or len(blob) > CACHED_BYTES_MAX else pickled
+        self._latest = None if captured.refs else pickled
         return pickled
 
 

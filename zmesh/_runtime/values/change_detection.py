@@ -20,6 +20,7 @@ from typing import Any
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import is_user_file, is_zmesh_module
 from zmesh._runtime.program import notebook, working_directory
+from zmesh._runtime.values import snapshots
 from zmesh._runtime.values.registrations import virtual_subclasses
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
 from zmesh._runtime.values.state import PROCESS, ClassVersions
@@ -36,8 +37,8 @@ class CapturedGlobals:
     """Tracks the globals, closures and classes that were pickled with a function, to detect later changes.
 
     Args:
-        previous: The tracker of the function's previous pickle. If that tracker saw a variable being mutated, the
-            variable is checked before every call, with no time limit.
+        previous: The tracker of the function's previous pickle. The variables that it found to be volatile remain
+            so; see `Snapshot.is_volatile`.
 
     Attributes:
         classes: The classes that are pickled by value.
@@ -69,7 +70,7 @@ class CapturedGlobals:
         # Each tracked function, with its `_outline` at the time it was pickled.
         self._functions: list[tuple[types.FunctionType, tuple[Any, ...]]] = []
         self._snapshots: list[Snapshot] = []
-        self._changed: set[str] = set() if previous is None else previous._changed
+        self._volatile: set[str] = set() if previous is None else previous._volatile
 
     def add_callable(self, function: Any) -> None:
         """Track the callable itself, which may be a partial, a bound method or an object with state."""
@@ -162,9 +163,9 @@ class CapturedGlobals:
         """Take a snapshot of every value. Call this once the function has been pickled."""
         self.add_globals(vars(sys.modules["__main__"]), [name for name in self.defined if "." not in name])
         self._snapshots = [Snapshot(name, value) for name, value in self._values.values()]
+        self._snapshots.sort(key=lambda snapshot: snapshot.cost_s)
         for snapshot in self._snapshots:
-            if snapshot.name in self._changed:
-                snapshot.compare_always()
+            snapshot.is_volatile = snapshot.name in self._volatile
         if not (self._bindings or self._readings or self._snapshots):
             # Nothing is watched, so the pickle stays valid until `_cell` expires, for example when a notebook cell
             # starts.
@@ -176,11 +177,11 @@ class CapturedGlobals:
             if snapshot.missed is not None:
                 raise snapshot.missed.error()
 
-    def is_stale(self) -> bool:
+    def is_stale(self, exactly: bool = False) -> bool:
         """Like `outdated`, but fast for a function that uses no variables."""
         return (
             working_directory.has_changed() or self.since.expired or sys.path != PROCESS.import_path
-        ) and self.outdated()
+        ) and self.outdated(exactly)
 
     def outdated(self, exactly: bool = False) -> bool:
         """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
@@ -191,9 +192,8 @@ class CapturedGlobals:
             if any(table.get(name) is not entry for table, name, entry in self.variables):
                 return True
             self._variable_changes = changes
-        for function, outline in self._functions if exactly else ():
-            if _outline(function) != outline:
-                return True
+        if exactly and self.has_edited_function():
+            return True
         for namespace, name, value in self._bindings.values():
             if namespace.get(name, _UNDEFINED) is not value:
                 return True
@@ -204,11 +204,18 @@ class CapturedGlobals:
                     return True
             except ValueError, RuntimeError:  # a variable was deleted, or another thread is changing a class
                 return True
+        cheap_s = snapshots.CHEAP_S
         for snapshot in self._snapshots:
-            if snapshot.changed(exactly):
-                self._changed.add(snapshot.name)
+            cheap_s -= snapshot.cost_s
+            if snapshot.changed(exactly or cheap_s >= 0):
+                if snapshot.is_volatile:
+                    self._volatile.add(snapshot.name)
                 return True
         return False
+
+    def has_edited_function(self) -> bool:
+        """Return whether a function has got other code, or its first defaults or attributes. This is rare."""
+        return any(_outline(function) != outline for function, outline in self._functions)
 
 
 def _outline(function: types.FunctionType) -> tuple[Any, ...]:

@@ -93,7 +93,7 @@ class _Merge:
         self._actor = versions.author() if PROCESS.running is None else ""
         self._is_pinned, self._is_private = any(map(definitions.is_pinned, kept)), definitions.is_loading_private()
         self._is_same_call = is_update or self._is_private or any(map((THREAD.loaded or {}).get, kept))
-        self._ids_in_value = functools.cache(lambda: versions.objects_in(value).keys())
+        self._ids_in_value = functools.cache(lambda: versions.Hasher().objects_in(value).keys())
 
     def run(self) -> list[str]:
         source, shared, remaining = self._source, [], []
@@ -185,5 +185,7 @@ def _refresh(scope: Scope, name: str) -> Variable:
 def _identity_objects(variable: Any) -> list[Any]:
     """Return the objects in a variable that are instances of the script's classes and compare by identity."""
     by_identity: Any = object.__eq__
-    objects = [item for _, item in versions.objects_in(variable).values() if type(item).__module__ == "__main__"]
+    objects = [
+        item for _, item in versions.Hasher().objects_in(variable).values() if type(item).__module__ == "__main__"
+    ]
     return [item for item in objects if type(item).__eq__ is by_identity and not isinstance(item, type | enum.Enum)]

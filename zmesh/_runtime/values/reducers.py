@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base.generators import GLOBAL_GENERATORS, is_global_generator
 from zmesh._base.pickling import REDUCERS, DispatchTable
 from zmesh._runtime.values import slices
 from zmesh._runtime.values.state import PROCESS, SentinelKey
@@ -18,12 +19,7 @@ from zmesh._runtime.values.state import PROCESS, SentinelKey
 # Objects that are pickled by name, so that each process uses its own instance. Each key is the (module, name) of the
 # object's class, and each value is the (module, attribute) that holds the object. A copy of a global random generator
 # would repeat its numbers in every worker, and a copy of a sentinel would fail identity checks.
-_GENERATORS = {
-    ("random", "Random"): ("random", "_inst"),
-    ("numpy.random.mtrand", "RandomState"): ("numpy.random.mtrand", "_rand"),
-    ("torch._C", "Generator"): ("torch", "default_generator"),
-}
-_SINGLETONS = _GENERATORS | {
+_SINGLETONS = GLOBAL_GENERATORS | {
     ("dataclasses", "_MISSING_TYPE"): ("dataclasses", "MISSING"),
     ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
@@ -84,12 +80,6 @@ def _own_reducers() -> DispatchTable:
 
 
 # Objects that are pickled by name.
-
-
-def is_global_generator(value: Any) -> bool:
-    """Return whether this is the generator behind `random.random`, `numpy.random.rand` or `torch.rand`."""
-    cls = type(value)
-    return _is_at(value, _GENERATORS.get((cls.__module__, cls.__name__)))
 
 
 def is_singleton(value: Any) -> bool:

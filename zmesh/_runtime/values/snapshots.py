@@ -17,15 +17,18 @@ from time import perf_counter
 from typing import Any
 
 from zmesh._base import pickling
+from zmesh._base.generators import is_global_generator
 from zmesh._runtime.values import main_module, reducers
+from zmesh._runtime.values.scanning import scan
 from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import SerializationError
 
-CHEAP_S = 0.00025  # a value is checked before every call if comparing it takes less than this
-BUDGET_S = 1.0  # the total time that a burst of remote calls may spend comparing all values slower than CHEAP_S
-BUDGET_SHARE = 0.2  # each second that passes adds this many seconds back to that budget, up to BUDGET_S
-EXACT_BYTES_MAX = 1 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
+CHEAP_S = 0.00025  # a function's cheapest variables are compared before every call, for up to this long in all
+BUDGET_SHARE = 0.2  # the share of the elapsed time that this process may spend comparing the others
+BUDGET_MIN_S, BUDGET_MAX_S = 0.2, 1.0  # the budget at the start, and the most that can be saved up
+EXACT_BYTES_MAX = 128 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
 PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
+PLAIN_BYTE_S = 1e-8  # about the time that each of their bytes takes, which is too short to measure reliably
 
 _BY_IDENTITY = (
     type,
@@ -73,7 +76,7 @@ def _is_handle(cls: type[Any]) -> bool:
 
 def _is_compared_by_identity(value: Any) -> bool:
     cls = type(value)
-    return issubclass(cls, _BY_IDENTITY) or cls.__module__ in _IMMUTABLE_MODULES or reducers.is_global_generator(value)
+    return issubclass(cls, _BY_IDENTITY) or cls.__module__ in _IMMUTABLE_MODULES or is_global_generator(value)
 
 
 def _wrapped_by(handle: Any) -> Any:
@@ -93,9 +96,20 @@ class Postponement:
         self.name = name
         self.first = PROCESS.next_call()
         self.last: int | None = None
+        self._is_reported = False
+
+    def affects(self, seq: int | None) -> bool:
+        """Return whether the result of this call may have been computed from the variable's old value."""
+        if self.last is None:
+            return False
+        if seq is None:
+            return True
+        # A later call may take a result of this period as its argument, so it counts until the program has been told.
+        return seq >= self.first and (seq < self.last or not self._is_reported)
 
     def error(self) -> SerializationError:
         """Return the error for a call of this period."""
+        self._is_reported = True
         return SerializationError(
             f"`{self.name}` was changed in place, but is too large to compare before every call, so the latest calls "
             "may have got its old value. Assign a new object instead, or store it with zmesh.put() and pass the ref",
@@ -104,7 +118,7 @@ class Postponement:
 
 
 # The periods that still need a comparison, and those in which a variable has changed. Usually there are none.
-# A snapshot that is slow to compare is also listed under itself, until the next result is read.
+# A snapshot that is slow to compare is also listed under itself, until it has seen a new result.
 postponed: "dict[Postponement | Snapshot, Snapshot | None]" = {}
 
 
@@ -112,17 +126,18 @@ class _Budget:
     """The time that this process may still spend on slow comparisons."""
 
     def __init__(self) -> None:
-        self._spent_s = self._updated_at = 0.0
+        self._left_s = BUDGET_MIN_S
+        self._updated_at = perf_counter()
 
     def is_used_up(self, now: float) -> bool:
         """Return whether comparisons should be postponed."""
-        self._spent_s = max(0.0, self._spent_s - BUDGET_SHARE * (now - self._updated_at))
+        self._left_s = min(BUDGET_MAX_S, self._left_s + BUDGET_SHARE * (now - self._updated_at))
         self._updated_at = now
-        return self._spent_s >= BUDGET_S
+        return self._left_s <= 0
 
     def spend(self, seconds: float) -> None:
         """Count the comparison that has followed `is_used_up`. Its own time earns nothing back."""
-        self._spent_s = min(self._spent_s, BUDGET_S) + seconds
+        self._left_s = max(self._left_s, 0.0) - seconds
         self._updated_at += seconds
 
 
@@ -132,6 +147,8 @@ _budget = _Budget()
 def begin_session(numbers: Callable[[], int]) -> None:
     """Forget the calls of an earlier session."""
     PROCESS.next_call = numbers
+    for snapshot in filter(None, list(postponed.values())):
+        snapshot.forget_calls()
     postponed.clear()
 
 
@@ -145,15 +162,11 @@ def check_result(seq: int | None) -> None:
         SerializationError: The call may have got an old value, or depends on one that has.
     """
     for period, snapshot in list(postponed.items()):
-        if isinstance(period, Snapshot):
-            postponed.pop(period, None)
-            period.is_due = True
-            continue
         if snapshot is not None:
-            snapshot.catch_up(period)
+            snapshot.on_result(seq)
         elif seq is None:
             continue
-        if period.last is not None and (seq is None or period.first <= seq < period.last):
+        if isinstance(period, Postponement) and period.affects(seq):
             raise period.error()
 
 
@@ -164,26 +177,30 @@ class Snapshot:
         name: the variable's name in the script.
 
     Attributes:
-        is_due: Whether results were read since the last comparison. Programs often change values at that point.
+        cost_s: The shortest time that a comparison has taken.
+        is_volatile: The script has changed the variable between two calls without reading a result. Nothing announces
+            such a change, so the variable is compared before every call, with no time limit.
         missed: The period in which the value has changed unnoticed, if any.
     """
 
     def __init__(self, name: str, value: Any) -> None:
         self.name = name
         self.value = value
-        self._is_always_compared = False
-        self._period: Postponement | None = None
-        self.is_due = True  # so that a variable that changes before each call is noticed at once
+        self.is_volatile = False
         self.missed: Postponement | None = None
+        self._period: Postponement | None = None
+        self._has_changed = False
+        # Whether the next call compares whatever the budget. Programs often change values before each call, which the
+        # first comparison finds, or after reading results.
+        self._is_due = True
+        self._first_unread = 0  # the results of earlier calls have had their comparison
         started_at = perf_counter()
-        self._record = record_of(value, sys.maxsize)
-        self._cost_s = perf_counter() - started_at
-        small = self._record is not None and self._record.is_plain and self._record.size <= PLAIN_BYTES_MAX
-        self._plain = pickle.dumps(value, 5) if small else None
-
-    def compare_always(self) -> None:
-        """Remove the time limit on comparisons, for a variable that the script is known to modify."""
-        self._is_always_compared = True
+        self._record = record_of(value)
+        self.cost_s = perf_counter() - started_at
+        self._plain = None
+        if self._record is not None and self._record.is_plain and self._record.size <= PLAIN_BYTES_MAX:
+            self._plain = pickle.dumps(value, 5)
+            self.cost_s = len(self._plain) * PLAIN_BYTE_S
 
     def changed(self, exactly: bool = False) -> bool:
         """Return whether the value has changed. If comparing has become too expensive, postpone it and return False.
@@ -191,114 +208,143 @@ class Snapshot:
         Raises:
             SerializationError: It has changed, and earlier comparisons were postponed.
         """
-        if self._plain is not None:
-            try:
-                return pickle.dumps(self.value, 5) != self._plain
-            except Exception:
-                return True
-        if self._is_always_compared or self._cost_s <= CHEAP_S:
+        if exactly or self.is_volatile or self._has_changed:
             return self.differs()
         started_at = perf_counter()
-        if _budget.is_used_up(started_at) and not (exactly or self.is_due):
+        if _budget.is_used_up(started_at) and not self._is_due:
             if self._period is None:
                 self._period = period = Postponement(self.name)
                 postponed[period] = self
             return False
-        differs = self.differs()
+        if self.differs():
+            return True
         elapsed_s = perf_counter() - started_at
-        self._cost_s = min(self._cost_s, elapsed_s)
+        self.cost_s = min(self.cost_s, elapsed_s)
         _budget.spend(elapsed_s)
-        if differs:
-            self.compare_always()  # so that the answer stays the same
-        else:
-            postponed[self] = self
-        return differs
-
-    def differs(self) -> bool:
-        """Return whether the value has changed, ignoring the time limit. An unpicklable value counts as changed."""
-        period, self.is_due = self._period, False
-        if period is None:
-            return self.missed is not None or _differs(self.value, self._record)
-        if self.catch_up(period):
-            raise period.error()
-        self.is_due = False
+        postponed[self] = self
         return False
 
-    def catch_up(self, period: Postponement) -> bool:
+    def differs(self) -> bool:
+        """Return whether the value has changed, ignoring the time limit. An unpicklable value counts as changed.
+
+        Raises:
+            SerializationError: It has changed, and earlier comparisons were postponed.
+        """
+        was_due, self._is_due = self._is_due, False
+        if (period := self._period) is not None:
+            if self._end(period):
+                raise period.error()
+        elif not self._has_changed and not self._matches():
+            self._has_changed = True
+            self.is_volatile |= not was_due
+        return self._has_changed
+
+    def on_result(self, seq: int | None) -> None:
+        """Make the postponed comparison, before the result of a call is read.
+
+        One comparison serves all calls so far. So a program that keeps n calls in flight, and submits one for each
+        result that it reads, compares only about twice in n calls.
+        """
+        period = self._period
+        first = self._first_unread if period is None else min(self._first_unread, period.first)
+        if seq is not None and seq < first:
+            return
+        postponed.pop(self, None)
+        self._is_due, self._first_unread = True, PROCESS.next_call()
+        if period is not None:
+            self._end(period)
+
+    def forget_calls(self) -> None:
+        """Start again, because the calls of a new session have new numbers."""
+        self._period, self._is_due, self._first_unread = None, True, 0
+
+    def _end(self, period: Postponement) -> bool:
         """Make the comparison that ends a period, and return whether the value has changed."""
-        self._period, self.is_due = None, True
-        if not _differs(self.value, self._record):
+        self._period = None
+        if self._matches():
             if period.last is None:
                 postponed.pop(period, None)
             return False
-        self.compare_always()
+        self._has_changed = self.is_volatile = True
         period.last, self.missed = PROCESS.next_call(), period
         postponed[period] = None
         return True
 
-
-def _differs(value: Any, before: "Record | None") -> bool:
-    now = None if before is None else record_of(value, before.size)
-    return before is None or now is None or now.parts != before.parts
+    def _matches(self) -> bool:
+        if self._plain is None:
+            return self._record is not None and self._record.matches(self.value)
+        try:
+            return pickle.dumps(self.value, 5) == self._plain
+        except Exception:
+            return False
 
 
 class Record:
-    """A file-like object that collects a value's pickle for later comparison.
+    """The pickle of a value, in the chunks in which it was written.
 
     Attributes:
-        identities: objects that are compared by `id()`, kept alive so that their IDs are not reused.
-        is_plain: the value consists of built-in containers, numbers and strings only.
+        is_plain: The value consists of built-in containers, numbers and strings only.
     """
 
-    __slots__ = ("_size_max", "identities", "is_plain", "parts", "size")
-
-    def __init__(self, size_max: int) -> None:
-        self._size_max = size_max
-        self.parts: list[bytes | int] = []
+    def __init__(self, value: Any) -> None:
         self.size = 0
-        self.identities: list[Any] = []
         self.is_plain = True
+        self._chunks: list[bytes | int] = []
+        self._identities: list[Any] = []  # the objects that are compared by id(), kept so that it is not reused
+        scan(value, _reducers(), self._outline_and_keep, self._append, self._append)
 
-    def write(self, data: Any) -> None:
-        view = pickle.PickleBuffer(data).raw()
-        self.size += view.nbytes
-        if self.size > self._size_max:
-            raise OverflowError("the value has grown")
-        self.parts.append(bytes(view) if self.size <= EXACT_BYTES_MAX else zlib.crc32(view))
+    def matches(self, value: Any) -> bool:
+        """Return whether a value has the same pickle. This stops at the first difference."""
+        chunks = iter(self._chunks)
+
+        def compare(view: memoryview) -> None:
+            chunk = next(chunks, b"")
+            if isinstance(chunk, int):
+                is_equal = chunk == zlib.crc32(view)
+            else:
+                is_equal = len(chunk) == len(view) and chunk.startswith(view)  # `==` is many times slower for a view
+            if not is_equal:
+                raise ValueError("the value has changed")
+
+        try:
+            scan(value, _reducers(), _outline, compare, compare)
+        except Exception:
+            return False
+        return next(chunks, None) is None
+
+    def _append(self, view: memoryview) -> None:
+        self.size += len(view)
+        self._chunks.append(bytes(view) if self.size <= EXACT_BYTES_MAX else zlib.crc32(view))
+
+    def _outline_and_keep(self, value: Any) -> Any:
+        self.is_plain = False
+        outline = _outline(value)
+        if outline is not NotImplemented:
+            self._identities.append(value)
+        return outline
 
 
-class RecordingPickler(pickle.Pickler):
-    """Pickles into a `Record`."""
-
-    def __init__(self, record: Record) -> None:
-        # Use cloudpickle's reducers only if the function itself may have needed them. A driver that has not imported
-        # cloudpickle pickled the function without it, and importing it here would be slow.
-        if "cloudpickle" in sys.modules or main_module.is_worker():
-            self.dispatch_table = reducers.table()
-        elif pickling.REDUCERS:
-            self.dispatch_table = pickling.dispatch_table()
-        super().__init__(record, 5, buffer_callback=record.write)
-        self._record = record
-
-    def reducer_override(self, value: Any) -> Any:
-        if value is tuple:
-            return NotImplemented
-        record = self._record
-        record.is_plain = False
-        if _is_handle(type(value)):
-            record.identities.append(value)
-            return tuple, (id(value), _wrapped_by(value))
-        if type(value) is object or _is_compared_by_identity(value):
-            record.identities.append(value)
-            return tuple, (id(value),)  # this need not be a valid call, because the pickle is never loaded
-        return NotImplemented
-
-
-def record_of(value: Any, size_max: int) -> Record | None:
-    """Pickle a value for comparison. Return None if it cannot be pickled or exceeds `size_max` bytes."""
-    record = Record(size_max)
+def record_of(value: Any) -> Record | None:
+    """Pickle a value for comparison. Return None if it cannot be pickled."""
     try:
-        RecordingPickler(record).dump(value)
+        return Record(value)
     except Exception:
         return None
-    return record
+
+
+def _outline(value: Any) -> Any:
+    if value is tuple:
+        return NotImplemented
+    if _is_handle(type(value)):
+        return tuple, (id(value), _wrapped_by(value))
+    if type(value) is object or _is_compared_by_identity(value):
+        return tuple, (id(value),)
+    return NotImplemented
+
+
+def _reducers() -> pickling.DispatchTable:
+    # Use cloudpickle's reducers only if the function itself may have needed them. A driver that has not imported
+    # cloudpickle pickled the function without it, and importing it here would be slow.
+    if "cloudpickle" in sys.modules or main_module.is_worker():
+        return reducers.table()
+    return pickling.dispatch_table()

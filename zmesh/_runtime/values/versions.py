@@ -5,13 +5,11 @@ a class, it advances the version of each variable that has changed since it last
 merging.py compares the versions when a process gets two copies of a class.
 """
 
+import contextlib
 import os
-import pickle
 import sys
 import types
-import weakref
 import zlib
-from collections import deque
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -20,6 +18,7 @@ from zmesh._base.pickling import CachedFunction
 from zmesh._core.objects.variables import Fingerprint, Variable, Version
 from zmesh._runtime.values import importability, reducers
 from zmesh._runtime.values.code_names import global_names
+from zmesh._runtime.values.scanning import scan
 from zmesh._runtime.values.state import PROCESS, THREAD, Table, VariableKey
 
 LARGE_BYTES = 64 << 10
@@ -42,14 +41,11 @@ Manifest = dict[VariableKey, tuple[tuple[Any, ...], int]]  # the version and che
 Attributes = Mapping[type[Any], Mapping[str, Any]]
 
 
-class Hasher(pickle.Pickler):
+class Hasher:
     """Hashes a value, without the attributes of classes and the globals of functions, which have their own versions."""
 
     def __init__(self) -> None:
-        self.dispatch_table = reducers.table()
-        own = weakref.proxy(self)  # a reference cycle would keep the last value alive
-        file = types.SimpleNamespace(write=lambda data: own._write(data))
-        super().__init__(file, 5, buffer_callback=lambda buffer: own._add_buffer(buffer))
+        self._reducers = reducers.table()
 
     def fingerprint(self, value: Any, checksum: int | None = None, *, is_strict: bool = False) -> Fingerprint:
         """Return the fingerprint of a value. Given the sender's `checksum`, its large buffers are not read.
@@ -60,34 +56,38 @@ class Hasher(pickle.Pickler):
         if value is UNDEFINED:
             return _ABSENT
         self._hash, self._nbytes, self._has_code = blake2b(digest_size=16), 0, False
-        if type(value) is types.FunctionType and len(outline := self.reducer_override(value)) == 2:
+        if type(value) is types.FunctionType and len(outline := self._outline(value)) == 2:
             return Fingerprint(id(value), repr(outline[1]).encode(), 0, self._has_code)  # most variables are methods
         self._checksum, self._reads_buffers = checksum or 0, checksum is None
-        self.clear_memo()
-        THREAD.ref_lists.append(deque(maxlen=0))  # not a list, since this pickle is not sent
         try:
-            self.dump(value)
+            scan(value, self._reducers, self._outline, self._write, self._add_buffer)
         except Exception:
             if is_strict:
                 raise
             self._hash.update(os.urandom(16))
-        finally:
-            THREAD.ref_lists.pop()
         return Fingerprint(id(value), self._hash.digest(), self._checksum, self._has_code, self._nbytes > LARGE_BYTES)
 
-    def _write(self, data: Any) -> None:
-        self._nbytes += len(view := pickle.PickleBuffer(data).raw())
+    def objects_in(self, value: Any) -> dict[int, tuple[int, Any]]:
+        """Return a pickler's memo of the objects in a value, apart from numbers, class attributes and globals."""
+        self.functions = []
+        memo: dict[int, tuple[int, Any]] = {}
+        with contextlib.suppress(Exception):
+            scan(value, self._reducers, self._outline, lambda _: None, lambda _: None, memo)
+        return memo
+
+    def _write(self, view: memoryview) -> None:
+        self._nbytes += len(view)
         self._hash.update(view)
 
-    def _add_buffer(self, buffer: pickle.PickleBuffer) -> bool:
-        if len(view := buffer.raw()) <= LARGE_BYTES:
+    def _add_buffer(self, view: memoryview) -> bool:
+        if len(view) <= LARGE_BYTES:
             return True  # the pickler writes it
         self._nbytes += len(view)
         self._checksum = zlib.crc32(view, self._checksum) if self._reads_buffers else self._checksum
         return False
 
-    def reducer_override(self, value: Any) -> Any:
-        """Replace a class or function with an outline. It need not be a valid call, because it is never loaded."""
+    def _outline(self, value: Any) -> Any:
+        """Replace a class or function with an outline."""
         if type(value) is CachedFunction:
             return tuple, (value.__wrapped__,)
         if isinstance(value, type) and value is not tuple:
@@ -104,14 +104,6 @@ class Hasher(pickle.Pickler):
         cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
         state = value.__defaults__, value.__kwdefaults__, vars(value), cells
         return (tuple, code, state) if any(state) else (tuple, code)
-
-
-def objects_in(value: Any) -> dict[int, tuple[int, Any]]:
-    """Return a pickler's memo of the objects in a value, apart from numbers, class attributes and globals."""
-    hasher = Hasher()
-    vars(hasher)["_write"] = len  # no digest is needed
-    hasher.fingerprint(value, checksum=0)
-    return hasher.memo.copy()
 
 
 def _is_of_module(namespace: dict[str, Any]) -> bool:
