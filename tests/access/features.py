@@ -216,20 +216,25 @@ def jax():
     fit(JaxTrainer, connect)
 
 
-def xgboost():
-    from zmesh.train.xgboost import XGBoostTrainer
-
-    fit(XGBoostTrainer)
-
-
-def lightgbm():
-    from zmesh import train
-    from zmesh.train.lightgbm import LightGBMTrainer
+def refused(trainer):
+    from zmesh.train import ScalingConfig
 
     start_private_node()
     with contextlib.suppress(zmesh.exceptions.ConfigError):
-        LightGBMTrainer(lambda: 1 / 0, scaling_config=train.ScalingConfig(num_workers=2)).fit()
+        trainer(lambda: 1 / 0, scaling_config=ScalingConfig(num_workers=2)).fit()
     pause()
+
+
+def xgboost():
+    from zmesh.train.xgboost import XGBoostTrainer
+
+    refused(XGBoostTrainer)
+
+
+def lightgbm():
+    from zmesh.train.lightgbm import LightGBMTrainer
+
+    refused(LightGBMTrainer)
 
 
 if __name__ == "__main__":

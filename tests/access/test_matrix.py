@@ -37,7 +37,7 @@ FEATURES = {
     "torch": ("TorchTrainer",),
     "torch_inline": ("TorchTrainer",),
     "jax": ("JaxTrainer",),
-    "xgboost": ("XGBoostTrainer",),
+    "xgboost": (),
     "lightgbm": (),
 }
 WEBSOCKET = {

@@ -132,7 +132,8 @@ def test_frameworks_listen_beyond_loopback_only_on_nodes_that_trust_their_networ
     with Cluster(2, cpus=2, store="100M") as cluster:
         cluster.up(0)
         assert fit(cluster, "TorchTrainer, with_torch") == [2, ["127.0.0.1"]]
-        assert "--trusted-network" in fit(cluster, "LightGBMTrainer, listening")
+        for trainer in ("LightGBMTrainer", "XGBoostTrainer"):
+            assert "--trusted-network" in fit(cluster, f"{trainer}, listening")
         cluster.up(1, 0, "--trusted-network")
         cluster.await_members(0, 2)
         assert fit(cluster, "train.DataParallelTrainer, listening, 4") == []

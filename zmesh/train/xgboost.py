@@ -1,16 +1,9 @@
 """Distributed XGBoost training: each rank holds some of the rows. Requires xgboost 2.1 or later."""
 
-import contextlib
-import ipaddress
-import os
-import socket
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
 
-from zmesh import _system
-from zmesh._runs.network import LOOPBACK
 from zmesh.train.collective import barrier
 from zmesh.train.context import get_addresses, get_context, report_with_file
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
@@ -26,7 +19,7 @@ class XGBoostTrainer(DataParallelTrainer):
 
     _modules = ("xgboost",)
     _connects_ranks = True
-    _listens_everywhere = sys.platform != "linux"  # see `_restrict_to_loopback`
+    _listens_everywhere = True  # its ranks have no setting for the address
 
     def _setup(self) -> Callable[[], None]:
         return _connect
@@ -45,25 +38,8 @@ def _connect() -> None:
         tracker = RabitTracker(size, host, int(port), sortby="task")
         tracker.start()
         threading.Thread(target=tracker.wait_for, name="xgboost-tracker", daemon=True).start()
-    barrier()  # the ranks' ports cannot be restricted until all have connected
-    descriptors_before = _system.open_descriptors()
+    barrier()  # the tracker listens
     collective.init(dmlc_tracker_uri=host, dmlc_tracker_port=int(port), dmlc_task_id=f"{rank:06}")
-    if host == LOOPBACK:
-        for fd, kind in _system.open_descriptors().items() - descriptors_before.items():
-            if kind.startswith("socket:"):
-                _restrict_to_loopback(fd)
-
-
-def _restrict_to_loopback(fd: int) -> None:
-    """Restrict a socket on the wildcard address to the loopback interface. Before Linux 5.7, this requires root.
-
-    Each rank of XGBoost listens for errors on every interface, and has no setting for the address.
-    """
-    if sys.platform != "linux":
-        return
-    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as duplicate:
-        if duplicate.family == socket.AF_INET and ipaddress.ip_address(duplicate.getsockname()[0]).is_unspecified:
-            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
 
 
 class RayTrainReportCallback(TuneReportCheckpointCallback):
