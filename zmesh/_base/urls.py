@@ -13,6 +13,7 @@ _USER_INFO = r"""(?x) (?: (?<=://) | (?<=\w\w:/)(?!/) )
       | [^\s/]+\s*
     )@"""
 _SECRET_OPTION = r"(?i)([?&][\w.-]*(?:secret|token|passw|sig|credential|key)[\w.-]*=)[^&\s'\"]+"
+_CLIENT_LOGGERS = ("fsspec", "fsspec.http", "fsspec.prefetcher")  # a filter does not apply to a logger's children
 
 
 def redact(text: str) -> str:
@@ -26,9 +27,23 @@ def redacted_repr(self: Any) -> str:
     return redact(f"{type(self).__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})")
 
 
-def redact_record(record: Any) -> bool:
-    """Redact the URLs in a log record. This is a filter for a logger."""
-    record.msg, record.args = redact(record.getMessage()), ()
+def redact_client_logs() -> None:
+    """Keep credentials out of what fsspec logs in this process, such as the URL of each request that it retries."""
+    import logging
+
+    for name in _CLIENT_LOGGERS:
+        logging.getLogger(name).addFilter(_redact_record)
+
+
+def _redact_record(record: Any) -> bool:
+    import traceback
+
+    if isinstance(record.args, tuple):  # the repr of aiohttp's errors has the headers of the request
+        record.args = tuple(value if isinstance(value, int | float) else str(value) for value in record.args)
+    text = record.getMessage()
+    if record.exc_info:
+        text += "\n" + "".join(traceback.format_exception(*record.exc_info)).rstrip()
+    record.msg, record.args, record.exc_info, record.exc_text = redact(text), (), None, None
     return True
 
 
@@ -52,8 +67,10 @@ def _redact_error(error: BaseException | None, seen: set[int]) -> None:
             setattr(error, name, redact(text))
     if hasattr(error, "__notes__"):
         error.__notes__ = [*map(redact, error.__notes__)]
-    _redact_error(error.__cause__, seen)
-    _redact_error(error.__context__, seen)
+    for link in "__cause__", "__context__":
+        _redact_error(earlier := getattr(error, link), seen)
+        if redact(text := str(earlier)) != text:  # its message does not come from its arguments, as in aiohttp
+            setattr(error, link, None)
 
 
 def split_query(url: str) -> tuple[str, str]:

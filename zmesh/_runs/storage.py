@@ -14,7 +14,7 @@ from zmesh._base.files import aws, operations, same_server
 from zmesh._base.files.locations import is_url as is_url
 from zmesh._base.files.locations import path_within, resolve_fsspec
 from zmesh._base.files.locations import plain_path as plain_path
-from zmesh._base.urls import join, redact, redacted_errors, split_query
+from zmesh._base.urls import join, redact, redact_client_logs, redacted_errors, split_query
 from zmesh.exceptions import ConfigError
 
 BLOCK_BYTES = 16 << 20  # larger files are streamed
@@ -62,6 +62,7 @@ class Storage:
     @contextlib.contextmanager
     def _connected(self) -> Iterator[Any]:
         """Yield the filesystem with its listing cache cleared, and convert client errors to OSError."""
+        redact_client_logs()
         files = self._files
         is_s3 = self._filesystem is None and self.url.startswith("s3")
         if is_s3 and (same_server.confirm(self.url) or aws.program_endpoint()):

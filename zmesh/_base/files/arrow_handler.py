@@ -5,6 +5,9 @@ from typing import Any
 from pyarrow import PythonFile, fs
 
 from zmesh._base.files import operations
+from zmesh._base.urls import redact_client_logs
+
+redact_client_logs()  # a worker imports this module to unpickle a filesystem
 
 
 def as_arrow(filesystem: Any) -> Any:

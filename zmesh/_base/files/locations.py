@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, quote, unquote
 
 from zmesh._base.files import aws
 from zmesh._base.files.operations import OBJECT_STORES
-from zmesh._base.urls import Url, redact, redact_record, redacted_errors, split_url
+from zmesh._base.urls import Url, redact, redact_client_logs, redacted_errors, split_url
 
 _S3_OPTIONS = ("endpoint_override", "scheme", "region", "access_key", "secret_key", "session_token")
 _ENCODED_PATH = r"(?a)([\w.~!$&'()*+,;=:@/-]|%[0-9a-fA-F]{2})*"  # Source: RFC 3986, section 3.3
@@ -59,11 +59,9 @@ def resolve_fsspec(location: str) -> tuple[Any, str]:
         ImportError: fsspec, or the package for the scheme, is not installed.
         ValueError: The scheme or an option is unknown, or the filesystem cannot address the path.
     """
-    import logging
-
     import fsspec
 
-    logging.getLogger("fsspec.http").addFilter(redact_record)  # it logs the URL of each request that it retries
+    redact_client_logs()
     url = split_url(location)
     options: dict[str, Any] = {"use_listings_cache": False} if url.scheme in OBJECT_STORES else {}
     if url.scheme in ("s3", "s3a"):
