@@ -33,7 +33,7 @@ def scan(
     file = types.SimpleNamespace(write=lambda data: write(pickle.PickleBuffer(data).raw()))
     pickler = _Pickler(file, 5, buffer_callback=lambda buffer: write_buffer(buffer.raw()))
     pickler.dispatch_table = reducers
-    pickler.reducer_override = outline  # type: ignore[method-assign, assignment]
+    pickler.reducer_override = outline  # type: ignore[method-assign]
     THREAD.ref_lists.append(deque(maxlen=0))  # not a list, since this pickle is not sent
     try:
         pickler.dump(value)
