@@ -50,7 +50,6 @@ def link_packages(wanted, folder):
     packages = folder / f"lib/python3.{sys.version_info.minor}{sys.abiflags}/site-packages"
     install_recorder(packages)
     if emulation := sys.modules.get("like_macos"):  # see tests/portable/emulation.py
-        requirements.append("psutil")
         (packages / "like_macos.py").symlink_to(emulation.__file__)
         (packages / "like_macos.pth").write_text("import like_macos\n")
     for distribution in distributions(requirements):

@@ -70,7 +70,7 @@ def test_linux_imports_neither_psutil_nor_the_posix_implementation():
     script = "import sys, zmesh._runtime.node.main, zmesh._runtime.worker.main; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=HANGS_S).split()
     system_modules = {name for name in loaded if name.startswith(("psutil", "zmesh._system."))}
-    assert system_modules == {"zmesh._system.linux", "zmesh._system.cgroups"}
+    assert system_modules == {"zmesh._system.linux", "zmesh._system.cgroups", "zmesh._system.queries"}
 
 
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.EPERM])

@@ -1,7 +1,7 @@
 """Everything that differs between operating systems. No other package reads /proc or names a call that only one has.
 
 `linux.py` and `posix.py` define the same names, and this package exports those of one of them. `linux.py` documents
-what each name is for, `posix.py` only how it differs.
+what each name is for, `posix.py` only how it differs. `queries.py` has what psutil answers on both.
 
 One of the two is chosen on import. On Linux, the calls of a round trip are aliases of the functions in `os`, so they
 cost no wrapper. tests/portable/test_seam.py checks that other packages use nothing specific to one system.
@@ -10,6 +10,10 @@ cost no wrapper. tests/portable/test_seam.py checks that other packages use noth
 import os
 import sys
 from typing import TYPE_CHECKING
+
+from zmesh._system.queries import command_of as command_of
+from zmesh._system.queries import interface_of as interface_of
+from zmesh._system.queries import is_stopped as is_stopped
 
 if sys.platform == "win32":
     from zmesh._system.windows import ImportBlocker

@@ -71,7 +71,6 @@ _SCHED_ATTR = "<IIQiIQQQ"  # the layout of _SchedAttr
 _STAT_STATE, _STAT_PARENT, _STAT_START_TICKS = 0, 1, 19  # indexes into the result of `_stat`
 _STAT_CPU_TICKS = slice(11, 15)  # in user and kernel mode, of the process and of the children that it has waited for
 _SIOCINQ, _SIOCOUTQ = 0x541B, 0x5411  # bytes not read yet, and written but not acknowledged yet; see tcp(7)
-_SIOCGIFADDR = 0x8915  # see netdevice(7)
 _TCP_COUNTS_AT = 120  # bytes acknowledged and bytes received, in struct tcp_info of linux/tcp.h
 _TCP_CLOSE_WAIT = 8  # of linux/tcp_states.h; the peer has sent FIN, which counts as a byte
 _GVISOR_VERSION = "#1 SMP Sun Jan 10 15:06:54 PST 2016"  # what gVisor's uname always reports
@@ -170,20 +169,15 @@ def copy_range(to: int, source: int, start: int, nbytes: int) -> int:
 
 def map_shared(fd: int, size: int, offset: int = 0) -> Any:
     """Map a range of a file, and return a buffer of bytes. It is unmapped when its last view is deleted."""
-    return _map(fd, size, offset, mmap.MAP_SHARED | _NO_RESERVE)
+    return mmap.mmap(fd, size, mmap.MAP_SHARED | _NO_RESERVE, offset=offset, trackfd=False)
 
 
 def map_private(fd: int, size: int, offset: int = 0) -> Any:
     """Map a range of a file copy-on-write; read-only if the system limits private memory."""
     try:
-        return _map(fd, size, offset, _COPY_ON_WRITE)
+        return mmap.mmap(fd, size, _COPY_ON_WRITE, offset=offset, trackfd=False)
     except OSError:  # a read-only mapping does not count as private memory
         return mmap.mmap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ, offset=offset)
-
-
-def _map(fd: int, size: int, offset: int, flags: int) -> mmap.mmap:
-    """Map a file without keeping a descriptor for each mapping."""
-    return mmap.mmap(fd, size, flags, offset=offset, trackfd=False)
 
 
 def _address(memory: Any, start: int) -> Any:
@@ -438,26 +432,6 @@ def _tcp_queues(connection: "socket.socket") -> tuple[int, int]:
     return int.from_bytes(unread, "little"), int.from_bytes(unacknowledged, "little")
 
 
-def interface_of(address: str) -> str | None:
-    """Return the name of the network interface that has a numeric address, None if there is none."""
-    import socket
-
-    if ":" in address:
-        wanted = socket.inet_pton(socket.AF_INET6, address.partition("%")[0]).hex()
-        with contextlib.suppress(FileNotFoundError), open("/proc/net/if_inet6") as table:
-            return next((line.split()[-1] for line in table if line.startswith(wanted)), None)
-        return None
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            try:
-                answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-            except OSError:  # it has no address
-                continue
-            if socket.inet_ntoa(answer[20:24]) == address:
-                return name
-    return None
-
-
 # Watching and ending processes.
 
 
@@ -708,13 +682,6 @@ def thread_cpu_seconds(native_id: int) -> float | None:
     return None
 
 
-def is_stopped(pid: int) -> bool:
-    """Return whether a process is suspended."""
-    with contextlib.suppress(OSError):
-        return _stat(pid)[_STAT_STATE] in (b"T", b"t")
-    return False
-
-
 def parent_of(pid: int) -> int:
     """Return the pid of a process's parent; 0 if it has exited."""
     with contextlib.suppress(OSError):
@@ -735,13 +702,6 @@ def executable_of(pid: int) -> str:
     """Return the path of the program that a process runs; "" if it has exited or is another user's."""
     with contextlib.suppress(OSError):
         return os.readlink(f"/proc/{pid}/exe")
-    return ""
-
-
-def command_of(pid: int, bytes_max: int) -> str:
-    """Return the beginning of a process's command line; "" if it has exited."""
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
-        return file.read(bytes_max).replace(b"\0", b" ").decode(errors="replace").strip()
     return ""
 
 

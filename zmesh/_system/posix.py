@@ -37,6 +37,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._system import fallbacks
 from zmesh._system.framed_socket import BUFFER_BYTES, FramedSocket
+from zmesh._system.queries import ask_process
 
 assert not TYPE_CHECKING or sys.platform == "darwin"
 
@@ -411,14 +412,6 @@ def tcp_byte_counts(connection: socket.socket) -> tuple[int, int]:
     return 0, 0
 
 
-def interface_of(address: str) -> str | None:
-    """Asks psutil."""
-    import psutil
-
-    interfaces = psutil.net_if_addrs().items()
-    return next((name for name, known in interfaces if any(one.address == address for one in known)), None)
-
-
 # Watching and ending processes.
 
 
@@ -578,7 +571,7 @@ def loaded_libraries() -> set[str]:
 
 def thread_names() -> list[str]:
     """The names are unknown, and all empty."""
-    return [""] * int(_ask(os.getpid(), "num_threads", 1))
+    return [""] * int(ask_process(os.getpid(), "num_threads", 1))
 
 
 def restricting_prefix(cpus: Collection[int], limits: Mapping[str, int]) -> list[str]:
@@ -587,16 +580,6 @@ def restricting_prefix(cpus: Collection[int], limits: Mapping[str, int]) -> list
 
 
 # Other processes. Each may exit at any moment.
-
-
-def _ask(pid: int, method: str, default: Any) -> Any:
-    """Return what a method of `psutil.Process` returns, or a default if the process has exited or is protected."""
-    import psutil  # on demand: it takes milliseconds, and most workers never need it
-
-    try:
-        return getattr(psutil.Process(pid), method)()
-    except psutil.Error, OSError:
-        return default
 
 
 def _children_by_parent() -> dict[int, list[int]]:
@@ -610,18 +593,18 @@ def _children_by_parent() -> dict[int, list[int]]:
 
 def start_ticks(pid: int) -> int:
     """It is the start time in hundredths of a second since 1970."""
-    return round(float(_ask(pid, "create_time", 0.0)) * 100)
+    return round(float(ask_process(pid, "create_time", 0.0)) * 100)
 
 
 def started_at(pid: int) -> float:
     """Converted from the wall clock."""
-    created = float(_ask(pid, "create_time", 0.0))
+    created = float(ask_process(pid, "create_time", 0.0))
     return created and created - time.time() + time.monotonic()
 
 
 def cpu_seconds_of(pid: int) -> float:
     """macOS does not report the time of children."""
-    return float(sum(_ask(pid, "cpu_times", ())[:4]))
+    return float(sum(ask_process(pid, "cpu_times", ())[:4]))
 
 
 def thread_cpu_seconds(native_id: int) -> float | None:
@@ -629,39 +612,29 @@ def thread_cpu_seconds(native_id: int) -> float | None:
     return None
 
 
-def is_stopped(pid: int) -> bool:
-    """Asks psutil."""
-    return _ask(pid, "status", "") in ("stopped", "tracing-stop")
-
-
 def parent_of(pid: int) -> int:
     """Asks psutil."""
-    return int(_ask(pid, "ppid", 0))
+    return int(ask_process(pid, "ppid", 0))
 
 
 def children_of(pid: int) -> list[int]:
     """Includes the children of all threads."""
-    return [child.pid for child in _ask(pid, "children", [])]
+    return [child.pid for child in ask_process(pid, "children", [])]
 
 
 def executable_of(pid: int) -> str:
     """Asks psutil."""
-    return str(_ask(pid, "exe", ""))
-
-
-def command_of(pid: int, bytes_max: int) -> str:
-    """Asks psutil."""
-    return os.fsencode(" ".join(_ask(pid, "cmdline", [])))[:bytes_max].decode(errors="replace").strip()
+    return str(ask_process(pid, "exe", ""))
 
 
 def initial_environment(pid: int) -> dict[bytes, bytes]:
     """macOS hides that of its own programs, such as /bin/sh."""
-    return {os.fsencode(name): os.fsencode(value) for name, value in _ask(pid, "environ", {}).items()}
+    return {os.fsencode(name): os.fsencode(value) for name, value in ask_process(pid, "environ", {}).items()}
 
 
 def anonymous_bytes(pid: int) -> int:
     """It is the whole resident set, including shared memory and files."""
-    return int(getattr(_ask(pid, "memory_info", None), "rss", 0))
+    return int(getattr(ask_process(pid, "memory_info", None), "rss", 0))
 
 
 def soft_limit_of(pid: int, kind: int) -> int | None:
@@ -671,7 +644,7 @@ def soft_limit_of(pid: int, kind: int) -> int | None:
 
 def writes_stacks(pid: int) -> bool:
     """Judged by the command line, which forks share with their node. Other processes ignore STACK_SIGNAL."""
-    return any("from zmesh._runtime." in word for word in _ask(pid, "cmdline", []))
+    return any("from zmesh._runtime." in word for word in ask_process(pid, "cmdline", []))
 
 
 def reserve_stack_signals() -> None:
