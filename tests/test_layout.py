@@ -141,7 +141,7 @@ PUBLIC = (
 )
 MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh._core": (
-        *("zmesh._base.dataclass", "zmesh._base.own_work", "zmesh._version"),
+        *("zmesh._base.bounded", "zmesh._base.dataclass", "zmesh._base.own_work", "zmesh._version"),
         *("zmesh._core", "zmesh.exceptions", "zmesh._wire"),
     ),
     "zmesh.util": (
@@ -312,7 +312,7 @@ def test_every_module_of_the_data_engine_is_in_a_folder():
 
 
 def test_values_rebinds_no_module_globals():
-    """Its state belongs in state.py."""
+    """Its state belongs in containers and in the attributes of objects."""
     modules = [module for module in FILES if within(module, "zmesh._runtime.values")]
     assert [module for module in modules for node in ast.walk(tree_of(module)) if isinstance(node, ast.Global)] == []
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from zmesh._api.failing_hosts import HostHealth
+from zmesh._base.bounded import BoundedDict
 
 from .jobs.task import Outcome, Task
 
@@ -15,7 +16,7 @@ class PinnedJobs:
     def __init__(self) -> None:
         self._nodes: Sequence[str] = ()
         self._running: dict[int, str] = {}  # by job slot
-        self._failed: dict[int, str] = {}  # by job number
+        self._failed: BoundedDict[int, str] = BoundedDict(FAILED_MAX)  # by job number
         self._health = HostHealth("the command", lambda: self._nodes, lambda: self._running.copy().values())
 
     def choose(self, task: Task, preferred: str, nodes: Sequence[str]) -> str:
@@ -36,5 +37,3 @@ class PinnedJobs:
         elif node:
             self._health.failed(node, f"signal {outcome.signal}" if outcome.signal else f"exit code {outcome.code}")
             self._failed[number] = node
-            if len(self._failed) > FAILED_MAX:
-                del self._failed[next(iter(self._failed))]

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.log import warn
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
@@ -27,7 +28,7 @@ from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
-from zmesh._runtime.values.state import PROCESS, ClassVersions
+from zmesh._runtime.values.state import CLASSES, ClassVersions
 from zmesh._wire.messages import PENDING
 from zmesh.exceptions import ConfigError, LocalProtocolError, MeshError, SerializationError
 
@@ -45,7 +46,7 @@ _PLAIN = (bool, int, float, str, type(None))  # their repr is their digest, whic
 _ref_digests: "weakref.WeakKeyDictionary[object, dict[bytes, str]]" = weakref.WeakKeyDictionary()
 # {(id() of a function or class, its digest in the program): (that function or class, its digest here)}. Later changes,
 # as by a function that fills a cache in its module, do not count.
-_first_digests: dict[tuple[int, str], tuple[Any, str]] = {}
+_first_digests: BoundedDict[tuple[int, str], tuple[Any, str]] = BoundedDict(_CACHED_CODES_MAX)
 
 
 class _Request(NamedTuple):
@@ -332,8 +333,6 @@ def _first_digest(code: Any, expected: str) -> str:
     if key not in _first_digests:
         from zmesh._memo.digests import as_loaded
 
-        while len(_first_digests) >= _CACHED_CODES_MAX:
-            _first_digests.pop(next(iter(_first_digests)), None)
         _first_digests[key] = code, as_loaded(code, _ref_digest)
     return _first_digests[key][1]
 
@@ -372,7 +371,7 @@ def _holds_classes(ref: MemoizedRef) -> bool:
     found: list[type[Any]] = []
     with contextlib.suppress(Exception):  # the call that receives the ref will fail in the same way
         serialization.pack(api.get(ref), found=found)
-    if any(cls in PROCESS.by_value_classes for cls in found):
+    if any(cls in CLASSES.identities for cls in found):
         return True
     ref.versions = ref._classes = {}
     return False
@@ -396,11 +395,9 @@ def _ref_digest(ref: ObjectRef[Any]) -> str:
 
     if ref._session.values.classes.attached(ref._entry):  # the value has newer classes than those stored with it
         return _digest(api.get(ref), _ref_digest)
-    digests = _ref_digests.setdefault(ref._session, {})
+    digests = _ref_digests.setdefault(ref._session, BoundedDict(_CACHED_DIGESTS_MAX))
     name = ref.binary() + _class_digests([ref])
     known = digests.get(name)
     if known is None or have_changed(files_of(known)):
-        while len(digests) >= _CACHED_DIGESTS_MAX:
-            digests.pop(next(iter(digests)), None)
         known = digests[name] = _digest(api.get(ref), _ref_digest)
     return known

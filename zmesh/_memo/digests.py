@@ -22,6 +22,7 @@ from typing import Any
 from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.generators import is_global_generator
 from zmesh._base.user_modules import is_user_module
 from zmesh._memo.imports import imported_code
@@ -57,7 +58,7 @@ class _Pass:
 
 
 # {id(): (function or class, what notices its changes, digest, the pass that computed it)}
-_roots: dict[int, tuple[Any, CapturedGlobals, str, _Pass]] = {}
+_roots: BoundedDict[int, tuple[Any, CapturedGlobals, str, _Pass]] = BoundedDict(_ROOTS_MAX)
 
 
 @ray_mode.durable_pickle()
@@ -202,8 +203,6 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                     serialization.dumps_function(thing, captured=captured)
             found = inner.hash(inner._code_of(thing))
             if held:
-                while len(_roots) >= _ROOTS_MAX:
-                    _roots.pop(next(iter(_roots)), None)
                 _roots[id(thing)] = thing, captured, found, _Pass(str, files=own.files, uses_modules=own.uses_modules)
         self._pass.classes += captured.classes
         self._pass.files.update(own.files)

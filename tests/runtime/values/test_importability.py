@@ -6,7 +6,6 @@ import types
 from concurrent.futures import ThreadPoolExecutor
 
 from zmesh._runtime.values import importability
-from zmesh._runtime.values.state import ProcessState
 
 
 def test_list_of_unimportable_modules_is_complete_while_another_thread_is_scanning(monkeypatch):
@@ -18,7 +17,7 @@ def test_list_of_unimportable_modules_is_complete_while_another_thread_is_scanni
                 concurrent_result.extend(pool.submit(importability.unimportable).result())
         return name != "generated"
 
-    monkeypatch.setattr(importability, "PROCESS", ProcessState())
+    monkeypatch.setattr(importability, "_scanned", importability._ScannedModules())
     monkeypatch.setattr(importability, "_is_found", is_found)
     monkeypatch.setitem(sys.modules, "generated", types.ModuleType("generated"))
     assert importability.unimportable() == (b"generated",)

@@ -85,7 +85,7 @@ def test_restoring_os_functions_keeps_a_patch_that_other_code_installed(monkeypa
     monkeypatch.setattr(wrapped_functions, "_replaced", [])
     monkeypatch.setattr(os, "putenv", os.putenv)
     chdir, supports_fd = os.chdir, set(os.supports_fd)
-    wrapped_functions.wrap()
+    wrapped_functions.wrap(wrapped_functions.IN_WORKER)
     replacement = os.putenv = lambda name, value: None
     wrapped_functions.restore()
     assert (os.putenv, os.chdir, os.supports_fd) == (replacement, chdir, supports_fd)

@@ -6,7 +6,6 @@ import pytest
 from zmesh import stored
 from zmesh._api import internal
 from zmesh._runtime.values import sentinels, serialization
-from zmesh._runtime.values.state import PROCESS
 
 
 def round_trip(value):
@@ -20,7 +19,7 @@ def test_only_unused_sentinels_are_forgotten():
         temporary = [object() for _ in range(100)]
         assert round_trip(temporary) == temporary
     assert pickle.loads(data) == kept
-    assert len(PROCESS.sentinel_keys) == len(PROCESS.sentinels) < 2 * sentinels.PRUNE_MIN
+    assert len(sentinels._known.keys) == len(sentinels._known.by_key) < 2 * sentinels.PRUNE_MIN
 
 
 @pytest.mark.expects_warnings("program.unnamed_sentinel")

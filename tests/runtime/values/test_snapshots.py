@@ -130,7 +130,7 @@ class Program:
         monkeypatch.setattr(snapshots, "perf_counter", lambda: self.now)
         monkeypatch.setattr(snapshots, "_budget", snapshots._Budget())
         monkeypatch.setattr(snapshots, "postponed", {})
-        monkeypatch.setattr(snapshots.PROCESS, "next_call", lambda: len(self.received))
+        monkeypatch.setattr(snapshots._calls, "next_number", lambda: len(self.received))
         self._captured = None
         self._capture()
 

@@ -17,9 +17,9 @@ import numpy as np
 import pytest
 
 from tests.runtime.values.support import Ref, inline
+from zmesh._base.bounded import BoundedDict
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.serialization import pack
-from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.values.task_errors import describe_error, pack_error, unpack_error
 from zmesh.exceptions import MeshError, RemoteTraceback, SerializationError, TaskError, WorkerDiedError
 
@@ -449,10 +449,10 @@ def test_a_printed_error_shows_the_workers_traceback_first() -> None:
 
 
 def test_cache_of_error_classes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_errors, "ERROR_CLASSES_MAX", 3)
+    monkeypatch.setattr(task_errors, "_error_classes", BoundedDict(3))
     for number in range(10):
         assert isinstance(round_trip(type(f"Number{number}Error", (ValueError,), {})()), ValueError)
-    assert len(PROCESS.error_classes) <= 3
+    assert len(task_errors._error_classes) <= 3
 
 
 def test_arguments_of_a_failed_task_are_described_by_type_and_size() -> None:

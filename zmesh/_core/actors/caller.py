@@ -14,6 +14,7 @@ ID.
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._core.actors.outgoing import SENT_MAX, OutgoingCalls
 from zmesh._core.effects import Connect, Effect, Send, Warn
 from zmesh._core.host_names import node_text
@@ -124,7 +125,8 @@ class ActorCalls:
         self.on_overdue: Callable[[Actor], None] | None = None
         # The set of actor workers that `drain` has asked to save their state, and that have not replied yet.
         self.draining: dict[PeerID, bool] = {}
-        self._moved: dict[bytes, ObjectID] = {}  # the last known ID of each detached actor, by its key
+        # The last known ID of each detached actor, by its key.
+        self._moved: BoundedDict[bytes, ObjectID] = BoundedDict(MOVED_MAX)
         self.serving: dict[PeerID, Actor] = {}  # actors, by the worker that runs them
         # The set of actor workers to which this process has opened a connection. A connection stays open until the
         # worker exits, because the actor may be using it to send messages to this process.
@@ -497,8 +499,6 @@ class ActorCalls:
         """Record a detached actor's new ID. Calls that were already sent are handled as if the actor had restarted."""
         self._reset(actor)
         actor.oid = self._moved[detached_key(oid)] = oid
-        if len(self._moved) > MOVED_MAX:
-            del self._moved[next(iter(self._moved))]
         self._query_state(actor)
 
     def give_up(self, actor: Actor, why: str, now: float) -> None:

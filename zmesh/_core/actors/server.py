@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._core.effects import Effect, Interrupt, Send
 from zmesh._core.records import NOT_STARTED, Handles, TaskID
 from zmesh._core.store.pulls import Pulls
@@ -84,7 +85,7 @@ class ActorServer:
         self.retired = False  # whether no handle to the actor remains, in which case it exits once it is idle
         self.failure: Outcome | None = None  # the result of every call, once the actor has ended
         self._callers: dict[PeerID, Caller] = {}
-        self._gone: dict[PeerID, bool] = {}  # dead callers on this host, oldest first
+        self._gone: BoundedDict[PeerID, bool] = BoundedDict(GONE_MAX)  # dead callers on this host, oldest first
         self._flush_timer = 0
         # While the actor is paused, the only host whose calls are still served; see `pause`.
         self._only_from: NodeID | None = None
@@ -209,8 +210,6 @@ class ActorServer:
         """
         if peer[:NODE_ID_BYTES] == self._node_id:
             self._gone[peer] = True
-        if len(self._gone) > GONE_MAX:
-            del self._gone[next(iter(self._gone))]
         self._callers.pop(peer, None)
         self._outbox.forget(peer)
         for running in self.running.values():

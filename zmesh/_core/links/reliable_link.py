@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, LinkEnded, Post, PostAck, Redial, Relay
 from zmesh._core.timers import Timers
@@ -121,10 +122,11 @@ class Links:
         self.round_trip_s = 0.0
         self._links: dict[NodeID, Link] = {}
         self._closed: dict[NodeID, bool] = {}  # whether each node whose link has ended may return, oldest first
-        self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose frames were dropped, oldest first
+        # The set of unknown nodes whose frames were dropped, oldest first.
+        self._early: BoundedDict[NodeID, bool] = BoundedDict(CLOSED_MAX)
         # The next epoch of each dead node whose link was discarded, oldest first. Any other link must start at 0,
         # because a higher epoch tells the peer that it was declared dead.
-        self._epochs: dict[NodeID, int] = {}
+        self._epochs: BoundedDict[NodeID, int] = BoundedDict(EPOCHS_MAX)
 
     def _link(self, node: NodeID) -> Link:
         link = self._links.get(node)
@@ -320,8 +322,6 @@ class Links:
         """Return the link to `node` with this epoch, or None if that link has ended or the node is unknown."""
         if not self._known(node):
             self._early[node] = True
-            if len(self._early) > CLOSED_MAX:
-                del self._early[next(iter(self._early))]
             return None
         link = self._link(node)
         if epoch > link.epoch:
@@ -349,8 +349,6 @@ class Links:
                 if self._closed[oldest]:
                     self._epochs[oldest] = self._links[oldest].epoch
                 self.forget(oldest)
-            if len(self._epochs) > EPOCHS_MAX:
-                del self._epochs[next(iter(self._epochs))]
 
     def came_back(self, node: NodeID) -> bool:
         """Open the link to a live member. Return whether this node had declared the member dead."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass
 from zmesh._base.own_work import OWN
 from zmesh._core.effects import Effect, Send
@@ -98,7 +99,7 @@ class ClientReports:
         self._process = process
         self._all_running = running
         # Maps each group of waiting tasks to (time of the lookup, reason for waiting).
-        self._cached_reasons: dict[Hashable, tuple[float, Reason]] = {}
+        self._cached_reasons: BoundedDict[Hashable, tuple[float, Reason]] = BoundedDict(EXPLAINED_MAX * 8)
         self._dead_actors: deque[ActorInfo] = deque(maxlen=DEAD_ACTORS_MAX)
 
     def handle_query(self, peer: PeerID, query: Query, now: float) -> None:
@@ -376,8 +377,6 @@ class ClientReports:
                 return
 
         def cache_reason(reason: Reason, at: float) -> None:
-            if len(self._cached_reasons) > EXPLAINED_MAX * 8:
-                self._cached_reasons.clear()
             self._cached_reasons[key] = at, reason
             then(reason)
 

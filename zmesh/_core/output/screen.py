@@ -3,6 +3,7 @@
 A partial line stays open, so that its writer can continue it. If another writer prints first, the line is terminated.
 """
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._wire.ids import PeerID
 
 Writer = tuple[PeerID, int, str]  # (worker, stream, prefix of its lines)
@@ -51,7 +52,8 @@ class Terminal(Screen):
     def __init__(self, columns: int) -> None:
         super().__init__()
         self._columns = columns
-        self._bars: dict[Writer, str] = {}  # the current text of each writer's progress bar, including "\r"
+        # The current text of each writer's progress bar, including "\r".
+        self._bars: BoundedDict[Writer, str] = BoundedDict(BARS_MAX)
 
     def show(self, writer: Writer, text: str) -> str:
         """Return the string to print for this writer's `text`, redrawing a progress bar in place."""
@@ -64,8 +66,6 @@ class Terminal(Screen):
         *ended, rest = line.split("\n")
         shown += "".join([f"{prefix}{_state(line)}\n" for line in ended])
         if rest:
-            if len(self._bars) >= BARS_MAX:
-                del self._bars[next(iter(self._bars))]
             self._bars[writer] = f"\r{_state(rest)}" + "\r" * rest.endswith("\r")
             self.last = writer
             shown += (prefix + _state(rest))[: self._columns - 1 if self._columns else None]

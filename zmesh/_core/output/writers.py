@@ -8,6 +8,7 @@ version number, so that actors that call each other do not forward the same noti
 from collections.abc import Sequence
 from itertools import chain, repeat
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._wire.ids import PeerID
 
 # The maximum number of workers whose output is tracked, and of clients whose last notification is remembered. Beyond
@@ -30,7 +31,7 @@ class Writers:
         # recently comes first.
         self._latest: dict[PeerID, int] = {}
         # For each client, the value of `self.number` when that client was last notified.
-        self._last_sent: dict[PeerID, int] = {}
+        self._last_sent: BoundedDict[PeerID, int] = BoundedDict(KNOWN_MAX)
         # The latest known version number of each worker's output, oldest first. `take` does not clear this.
         self._versions: dict[PeerID, int] = {}
         self._own_version = 0
@@ -67,8 +68,6 @@ class Writers:
         last_sent = self._last_sent.get(victim, 0)
         if last_sent == self.number:
             return {}
-        if len(self._last_sent) >= KNOWN_MAX:
-            self._last_sent.clear()
         self._last_sent[victim] = self.number
         return {worker: self._versions[worker] for worker, number in self._latest.items() if number > last_sent}
 

@@ -6,6 +6,7 @@ A worker is a client that also runs tasks or hosts an actor. It runs tasks for o
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._core.actors.dead_callers import DeadCallers
 from zmesh._core.actors.last_state import LastState
 from zmesh._core.actors.server import ActorServer
@@ -57,7 +58,8 @@ class WorkerCore(ClientCore):
         self._attached = attached
         self._cpu_s = cpu_s
         self._cpu_sample = 0.0, 0.0  # (time, CPU time) at the last AskIdle
-        self.sent_warnings: dict[tuple[PeerID, str, str], None] = {}  # (driver, name, key), oldest first
+        # (driver, name, key), oldest first.
+        self.sent_warnings: BoundedDict[tuple[PeerID, str, str], None] = BoundedDict(SENT_WARNINGS_MAX)
         self._calls: dict[str | bytes, int] = {}  # how often each function with `max_calls` has run here
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
         self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
@@ -113,8 +115,6 @@ class WorkerCore(ClientCore):
         if identity in self.sent_warnings:  # actors that call each other would pass it on forever
             return
         self.sent_warnings[identity] = None
-        if len(self.sent_warnings) > SENT_WARNINGS_MAX:
-            del self.sent_warnings[next(iter(self.sent_warnings))]
         callers = [call.victim for call in (self.thief.running, *self.server.running.values()) if call is not None]
         self.effects.extend(Send(peer, message) for peer in dict.fromkeys([self.node, *callers]))
 

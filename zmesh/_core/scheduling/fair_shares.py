@@ -8,6 +8,7 @@ forth.
 
 from collections.abc import Callable, Collection
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._core.records import Limits
 from zmesh._core.rendezvous import hash64
 from zmesh._core.scheduling.labels import amount_of
@@ -45,13 +46,11 @@ class FairShares:
         self._demands = demands
         self._executes = executes
         self._match_at = match_at
-        self._ranks: dict[PeerID, tuple[bool, int]] = {}
+        self._ranks: BoundedDict[PeerID, tuple[bool, int]] = BoundedDict(RANKS_MAX)
 
     def rank(self, job: PeerID) -> tuple[bool, int]:
         """Return the sort key that breaks ties between jobs with equal shares. Lower keys are served first."""
         if job not in self._ranks:
-            if len(self._ranks) >= RANKS_MAX:
-                self._ranks.clear()
             self._ranks[job] = (job[:NODE_ID_BYTES] != self._node, hash64(job, hash64(self._node)))
         return self._ranks[job]
 

@@ -15,6 +15,7 @@ An ordinary exception is weaker evidence, and there is no retry to compare it wi
 from collections.abc import Collection
 from math import inf
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.records import QUEUED, RESOLVED, Spec, Task
@@ -95,7 +96,8 @@ class HostFailures:
         # The cached results of `_suitable`; cleared when the members' resources change.
         self._suitable_hosts: dict[ShapeKey, list[NodeID]] = {}
         self._totals: list[Shape] | None = None
-        self._caught: dict[int, tuple[NodeID, str]] = {}  # the host and reason of recent `caught` errors, by seq
+        # The host and reason of recent `caught` errors, by seq.
+        self._caught: BoundedDict[int, tuple[NodeID, str]] = BoundedDict(CAUGHT_MAX)
         self.successors: dict[str, tuple[NodeID, str, float]] = {}  # by function; see `retry_elsewhere`
 
     # The HostFilter interface.
@@ -217,8 +219,6 @@ class HostFailures:
     def caught(self, task: Task, host: NodeID, reason: str, now: float) -> None:
         """Record an error that a task reports in its result, as a shell job does with its exit code."""
         self._caught[task.seq] = host, reason
-        if len(self._caught) > CAUGHT_MAX:
-            del self._caught[next(iter(self._caught))]
         self.raised(task, host, reason, now)
 
     def retry_elsewhere(self, failed: Task, retries_left: float) -> None:

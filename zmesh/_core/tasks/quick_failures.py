@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from enum import Enum, auto
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.host_names import node_text
@@ -87,7 +88,8 @@ class QuickFailures:
         self.suspects: dict[NodeID, Suspect] = {}
         self._successes = 0
         self._working: dict[NodeID, bool] = {}  # the hosts on which a call has succeeded
-        self._witnesses: dict[str, Counter[NodeID]] = {}  # for each kind of error, how often working hosts raised it
+        # For each kind of error, how often working hosts raised it.
+        self._witnesses: BoundedDict[str, Counter[NodeID]] = BoundedDict(KINDS_MAX)
         self._excused: dict[NodeID, Counter[str]] = {}  # the uncounted errors of each host since its last success
 
     def avoided(self) -> list[NodeID]:
@@ -137,8 +139,6 @@ class QuickFailures:
         return host not in self.suspects or self.suspects[host].failures < FAILURES_TO_AVOID
 
     def _add_witness(self, kind: str, host: NodeID, now: float) -> None:
-        if kind not in self._witnesses and len(self._witnesses) >= KINDS_MAX:
-            del self._witnesses[next(iter(self._witnesses))]
         witnesses = self._witnesses.setdefault(kind, Counter())
         witnesses[host] += 1
         for other, suspect in list(self.suspects.items()):

@@ -90,7 +90,7 @@ class DriverSession(Session):
             fx.DialNode: self._dial_node,
         }
         if kind == "driver":
-            wrapped_functions.wrap(change_detection.user_modules())
+            wrapped_functions.wrap(wrapped_functions.IN_DRIVER, change_detection.user_modules())
             wrapped_functions.wrap_loggers()
             working_directory.watch()
         set_route(log_here)

@@ -1,7 +1,8 @@
-"""Detects changes of the working directory, the environment, the umask, modules and loggers, by wrapping functions.
+"""Detects changes of the working directory, the umask, modules and loggers, by wrapping functions.
 
-Assignments to `os.environ` are detected because they call `putenv` or `unsetenv`. An audit hook would be slower, since
-it is called for many unrelated events. working_directory.py notices what C code does.
+Reading these at each submission would cost more than a tenth of a task, or for the umask disturb other threads. An
+audit hook would be slower too, since it is called for many unrelated events. working_directory.py notices what C code
+does.
 """
 
 import functools
@@ -14,15 +15,15 @@ from typing import Any
 
 from zmesh._runtime.program import notebook, working_directory
 
-_FUNCTIONS = ((os, "chdir"), (os, "fchdir"), (os, "putenv"), (os, "unsetenv"), (os, "umask"), (importlib, "reload"))
+IN_DRIVER = ((os, "chdir"), (os, "fchdir"), (os, "umask"), (importlib, "reload"))
+# A worker must learn that a task has changed its environment. Assignments to `os.environ` call these two.
+IN_WORKER = (*IN_DRIVER, (os, "putenv"), (os, "unsetenv"))
 _LOGGER_METHODS = ("addHandler", "setLevel")
-
-after_chdir: list[Callable[[], None]] = []
 
 _replaced: list[tuple[dict[str, Any], str, Any]] = []  # (namespace, name, original)
 
 
-def wrap(importers: Iterable[types.ModuleType] = ()) -> None:
+def wrap(functions: Iterable[tuple[types.ModuleType, str]], importers: Iterable[types.ModuleType] = ()) -> None:
     """Make each of the functions expire the current cell, until `restore` is called.
 
     Args:
@@ -31,7 +32,7 @@ def wrap(importers: Iterable[types.ModuleType] = ()) -> None:
     if _replaced:
         return
     namespaces = [vars(module) for module in (sys.modules["__main__"], *importers)]
-    for module, name in _FUNCTIONS:
+    for module, name in functions:
         original = getattr(module, name)
         wrapper = _wrapper_of(original, module.__name__)
         if original in os.supports_fd:
@@ -76,8 +77,6 @@ def _wrapper_of(original: Callable[..., Any], module: str) -> Callable[..., Any]
         result = original(*args, **kwargs)
         if is_chdir:
             working_directory.accept()
-            for callback in after_chdir:
-                callback()
         notebook.invalidate()
         return result
 

@@ -16,7 +16,7 @@ from zmesh._core.records import Entry
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.session.sent_classes import Group, SentClasses, pickle_classes
 from zmesh._runtime.values.change_detection import CapturedGlobals
-from zmesh._runtime.values.state import PROCESS, THREAD, ClassVersions
+from zmesh._runtime.values.state import CLASSES, THREAD, ClassVersions
 from zmesh.exceptions import SerializationError, StoreFullError
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ class ClassUpdates:
         if stored_key != key:
             from zmesh._runtime.values.updates import ClassUpdate  # few drivers need it
 
-            identities = [PROCESS.by_value_classes[cls] for cls in members]
+            identities = [CLASSES.identities[cls] for cls in members]
             try:
                 update = ClassUpdate(identities, problem) if problem else _pickled(identities, members, omitted)
                 ref = put(update)
@@ -158,7 +158,7 @@ def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list["
     if not received:
         return []
     versions = [ref._classes for ref in refs if isinstance(ref, ObjectRef)]
-    own = {PROCESS.by_value_classes.get(cls) for one in versions if type(one) is _Contained for cls in one.classes}
+    own = {CLASSES.identities.get(cls) for one in versions if type(one) is _Contained for cls in one.classes}
     return [update for update in received if own.isdisjoint(update.identities)]
 
 

@@ -4,6 +4,7 @@ import sys
 from collections.abc import Hashable
 from typing import Any
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass
 from zmesh._base.digest import blake2b
 from zmesh._core.records import Siblings
@@ -35,7 +36,7 @@ class FunctionCache:
 
     def __init__(self) -> None:
         self._latest: PickledFunction | None = None
-        self._variants: dict[Hashable, tuple[object, Any]] = {}
+        self._variants: BoundedDict[Hashable, tuple[object, Any]] = BoundedDict(VARIANTS_MAX)
         # The task name under which the function was first pickled. Failures of the function on each host are tracked
         # under this name, even if later tasks are renamed.
         self.name = ""
@@ -49,8 +50,6 @@ class FunctionCache:
         """Cache a copy of the remote function until the function is pickled again, if its options allow that."""
         key = _variant_key(options, given)
         if key is not None:
-            if len(self._variants) >= VARIANTS_MAX:
-                self._variants.clear()
             self._variants[key] = options, variant  # holding `options` keeps its id() from being reused
 
     def is_current(self, captured: CapturedGlobals | None) -> bool:

@@ -17,6 +17,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._core.object_values import LAYOUT
 from zmesh._core.records import Entry, Inputs
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -65,7 +66,7 @@ class RepeatedArguments:
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
-        self._seen: OrderedDict[Fingerprint, Earlier | None] = OrderedDict()
+        self._seen: BoundedDict[Fingerprint, Earlier | None] = BoundedDict(FINGERPRINTS_MAX)
         self._held: OrderedDict[Entry, ObjectRef[Any]] = OrderedDict()
         self._held_bytes = 0
         self._idle: set[Entry] = set()  # the held bases that had no task when the timer last fired
@@ -157,8 +158,6 @@ class RepeatedArguments:
         for fingerprint, earlier in fingerprints.items():
             self._seen[fingerprint] = earlier
             self._seen.move_to_end(fingerprint)
-        while len(self._seen) > FINGERPRINTS_MAX:
-            self._seen.popitem(last=False)
 
     def _claim(self, entry: Entry | None) -> ObjectRef[Any] | None:
         """Return a new ref to an object, unless it has been freed."""

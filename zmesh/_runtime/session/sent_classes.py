@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._base.digest import blake2b
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
-from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, PROCESS, THREAD, ClassVersions
+from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CLASSES, TASK, THREAD, ClassVersions
 from zmesh.exceptions import SerializationError
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class SentClasses:
         """Record that classes were just pickled. Return the versions of those for which `_is_own` holds."""
         if THREAD.pool is not None:  # pool_globals.py versions the classes of a pool
             return {}
-        own = [cls for cls in found if cls in PROCESS.by_value_classes and _is_own(cls)]
+        own = [cls for cls in found if cls in CLASSES.identities and _is_own(cls)]
         # Classes often refer to each other and to the same variables, so checking each by itself would repeat the work.
         cached = [cls for cls in own if _capsule_digest(cls)] if len(own) > 1 else own
         versions: ClassVersions = {}
@@ -102,7 +102,7 @@ class SentClasses:
             if single is not group:
                 self._check_if_small(single)
         self._first.update(dict.fromkeys(new, group))
-        if not any(cls in PROCESS.received_classes for cls in group.members()):  # later tasks have other versions
+        if not any(cls in CLASSES.received for cls in group.members()):  # later tasks have other versions
             self._all[group] = None
 
     def _collect(self) -> None:
@@ -227,7 +227,7 @@ class SentClasses:
 
 def _is_own(cls: type[Any]) -> bool:
     """Return whether this process has defined a class, or the running task has a private copy of it."""
-    return cls not in PROCESS.received_classes or (PROCESS.running is not None and cls in PROCESS.running.classes)
+    return cls not in CLASSES.received or (TASK.definitions is not None and cls in TASK.definitions.classes)
 
 
 def _large_variables(captured: CapturedGlobals) -> Iterator[tuple[str, Any]]:
@@ -247,7 +247,7 @@ def pickle_classes(members: list[type[Any]], captured: CapturedGlobals) -> list[
 
 def _capsule_digest(cls: type[Any]) -> bytes:
     """Return the digest of a class's cached pickle, or b"" if there is no current one."""
-    capsule = PROCESS.capsules.get((id(cls), None))
+    capsule = CLASSES.capsules.get((id(cls), None))
     if capsule is None or capsule.content is None or capsule.is_outdated():
         return b""
     digest, _, _ = capsule.content

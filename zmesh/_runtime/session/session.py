@@ -35,7 +35,7 @@ from zmesh._runtime.session.wait_loops import rest_of
 from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values import snapshots
 from zmesh._runtime.values.errors import build_error
-from zmesh._runtime.values.state import PROCESS
+from zmesh._runtime.values.state import TASK
 from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID, home_of
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, CancelObject
@@ -484,7 +484,7 @@ class Session:
             group: the placement group that its child tasks inherit, or None. See zmesh/_options/tasks.py.
         """
         self.depth, self.group = depth, group
-        PROCESS.depth = depth
+        TASK.depth = depth
 
     def in_task_thread(self) -> None:
         """Mark the calling thread as the one that runs tasks. While this thread blocks, the worker releases its CPU."""

@@ -42,7 +42,7 @@ from zmesh._runtime.values.code_names import assigned_names, global_names, lists
 from zmesh._runtime.values.errors import reduce_error
 from zmesh._runtime.values.importability import is_bound
 from zmesh._runtime.values.snapshots import is_constant
-from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CAPSULES_MAX, PROCESS, THREAD, Capsule
+from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CLASSES, THREAD, Capsule
 from zmesh._runtime.values.state import Pool as Pool
 
 # Definitions in modules with these prefixes exist in every process, so cloudpickle's slow check of whether they can be
@@ -50,6 +50,8 @@ from zmesh._runtime.values.state import Pool as Pool
 _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
 # These attributes are not pickled, because `lru_cache` sets them when the receiver wraps the function again.
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
+
+_by_value_modules: list[bytes] = []  # modules that are registered with cloudpickle for pickling by value
 
 
 def for_pool(pool: Pool, *, is_initializer: bool = False) -> AbstractContextManager[None]:
@@ -157,10 +159,10 @@ def _continue(file: io.BytesIO, pickler: Any, value: Any) -> None:
 
 def _register_by_value_modules() -> None:
     """Make cloudpickle pickle the contents of unimportable modules by value."""
-    for name in importability.unimportable()[len(PROCESS.by_value_modules) :]:
+    for name in importability.unimportable()[len(_by_value_modules) :]:
         import cloudpickle
 
-        PROCESS.by_value_modules.append(name)
+        _by_value_modules.append(name)
         cloudpickle.register_pickle_by_value(sys.modules[name.decode()])
 
 
@@ -296,7 +298,11 @@ class _Pickler:
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
         if self._pool is not None and THREAD.is_initializer:
             self._pool.used_by_initializer.update(used)
-        elif self._reducer is None and PROCESS.main is None and (shared := surprises.shared_generators(function, used)):
+        elif (
+            self._reducer is None
+            and main_module.MAIN.module is None
+            and (shared := surprises.shared_generators(function, used))
+        ):
             self.generators[function] = shared
         if self._captured is not None:
             self._captured.add_function(function, names)
@@ -337,7 +343,7 @@ class _Pickler:
         if self._captured is not None:
             self._captured.add_class(cls, own)
         attributes, registered = recipe.attributes, registrations.registrations_of(cls)
-        table = PROCESS.class_tables.get(cls)
+        table = CLASSES.tables.get(cls)
         if table is not None and THREAD.omitted:
             attributes = {k: v for k, v in attributes.items() if (k, table.get(k)) not in THREAD.omitted}
         # A class that arrived without versions, as from a file, is passed on without them.
@@ -523,14 +529,12 @@ def _new_capsule(definition: Any) -> Capsule:
 def _capsule_of(definition: Any, name: str) -> Capsule | None:
     """Return the cached pickle of a function or class of the script, or None if it cannot be cached."""
     key = id(definition), THREAD.pool
-    capsule = PROCESS.capsules.get(key)
+    capsule = CLASSES.capsules.get(key)
     if capsule is None or capsule.is_outdated():
         is_method = "." in name and not isinstance(definition, type)
         if definition.__module__ != "__main__" or is_method or not is_bound(definition):
             return None
-        if len(PROCESS.capsules) >= CAPSULES_MAX:
-            PROCESS.capsules.clear()
-        capsule = PROCESS.capsules[key] = _new_capsule(definition)
+        capsule = CLASSES.capsules[key] = _new_capsule(definition)
     return capsule
 
 

@@ -15,6 +15,7 @@ import os
 import sys
 import types
 from collections.abc import Callable, Collection, Iterable, Mapping
+from importlib.machinery import ModuleSpec
 from typing import Any
 
 from zmesh._base.pickling import Call
@@ -23,14 +24,39 @@ from zmesh._runtime.program import notebook, working_directory
 from zmesh._runtime.values import snapshots
 from zmesh._runtime.values.registrations import virtual_subclasses
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
-from zmesh._runtime.values.state import PROCESS, ClassVersions
+from zmesh._runtime.values.state import CLASSES, ClassVersions
 
 # These modules wrap each dataclass's `__repr__` in a recursion guard. The guard captures a mutable set, but the set is
 # empty between calls, so it need not be checked for changes.
 _REPR_MODULES = ("dataclasses", "reprlib")
 
-_ALWAYS = notebook.Cell(None, expired=True)
+_ENVIRONMENT: dict[bytes, bytes] = vars(os.environ)["_data"]  # comparing `os.environ` itself takes 80 times as long
 _UNDEFINED = object()
+
+
+class _Surroundings:
+    """Copies of what tasks inherit from this process, as of the last check for changes."""
+
+    def __init__(self) -> None:
+        self.import_path = list(sys.path)
+        self.environment = dict(_ENVIRONMENT)
+
+
+class _UserModules:
+    """What is known about the user's modules, by name."""
+
+    def __init__(self) -> None:
+        self.in_notebook = False
+        self.count = 0  # the size of `sys.modules` at the last scan
+        self.specs: dict[str, ModuleSpec | None] = {}  # a new one means that the module was reloaded
+        self.mtimes: dict[str, int] = {}  # each file's modification time when first seen, in nanoseconds
+        self.reimport_counts: dict[str, int] = {}
+        # The latest version received for each edited module, so that a worker reloads the module once per version.
+        self.versions: dict[str, int] = {}
+
+
+_surroundings = _Surroundings()
+_modules = _UserModules()
 
 
 class CapturedGlobals:
@@ -47,7 +73,6 @@ class CapturedGlobals:
         used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
         variables: The (table, name, entry) of each variable of those classes; see versions.py.
-        since: A cheap test for changes: see `is_stale`.
     """
 
     def __init__(self, previous: "CapturedGlobals | None" = None) -> None:
@@ -60,7 +85,7 @@ class CapturedGlobals:
         self._variable_changes = -1
         _detect_notebook()
         self._cell = changes()
-        self.since = _ALWAYS
+        self._is_empty = False
         # The (namespace, name, value) of each global when it was pickled, by the id() of the namespace and the name.
         self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}
         # Pairs of a function that returns some watched objects, and the objects that it returned at pickling time.
@@ -166,10 +191,7 @@ class CapturedGlobals:
         self._snapshots.sort(key=lambda snapshot: snapshot.cost_s)
         for snapshot in self._snapshots:
             snapshot.is_volatile = snapshot.name in self._volatile
-        if not (self._bindings or self._readings or self._snapshots):
-            # Nothing is watched, so the pickle stays valid until `_cell` expires, for example when a notebook cell
-            # starts.
-            self.since = self._cell
+        self._is_empty = not (self._bindings or self._readings or self._snapshots)
 
     def check_missed(self) -> None:
         """Raise SerializationError if a variable has changed while its comparisons were postponed."""
@@ -179,19 +201,17 @@ class CapturedGlobals:
 
     def is_stale(self, exactly: bool = False) -> bool:
         """Like `outdated`, but fast for a function that uses no variables."""
-        return (
-            working_directory.has_changed() or self.since.expired or sys.path != PROCESS.import_path
-        ) and self.outdated(exactly)
+        return changes() is not self._cell if self._is_empty else self.outdated(exactly)
 
     def outdated(self, exactly: bool = False) -> bool:
         """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
-        if self._cell.expired or sys.path != PROCESS.import_path:
+        if changes() is not self._cell:
             return True
-        if self.variables and self._variable_changes != (changes := PROCESS.variable_changes):
+        if self.variables and self._variable_changes != (count := CLASSES.variable_changes):
             # Another pickle may have seen a change that has since been reverted.
             if any(table.get(name) is not entry for table, name, entry in self.variables):
                 return True
-            self._variable_changes = changes
+            self._variable_changes = count
         if exactly and self.has_edited_function():
             return True
         for namespace, name, value in self._bindings.values():
@@ -233,31 +253,33 @@ def _is_set(cell: types.CellType) -> bool:
 
 
 def _detect_notebook() -> None:
-    if not PROCESS.in_notebook and notebook.watch():
-        PROCESS.in_notebook = True
+    if not _modules.in_notebook and notebook.watch():
+        _modules.in_notebook = True
         edited_modules()
 
 
 def changes() -> notebook.Cell:
-    """Return a token whose `expired` flag is set when all functions must next be pickled again. Thread-safe.
+    """Return a token that is replaced, and expires, when all functions must next be pickled again. Thread-safe.
 
-    The token expires when a new notebook cell starts or the import path changes. In a session, it also expires when
-    the working directory or an environment variable changes, or a module is reloaded; see program/wrapped_functions.py.
+    That happens when a new notebook cell starts, or the import path or an environment variable has changed. In a
+    session, it also happens when the working directory changes or a module is reloaded; see wrapped_functions.py.
     """
-    if working_directory.has_changed() or sys.path != PROCESS.import_path:
-        PROCESS.import_path = list(sys.path)
-        notebook.invalidate()
+    known = _surroundings
+    if working_directory.has_changed() or sys.path != known.import_path or known.environment != _ENVIRONMENT:
+        import_path, environment = list(sys.path), dict(_ENVIRONMENT)
+        notebook.invalidate()  # first, so that another thread does not take the old token for current
+        known.import_path, known.environment = import_path, environment
     return notebook.cell()
 
 
 def user_modules() -> list[types.ModuleType]:
     """Return the imported modules whose source is not part of Python or of an installed package."""
-    if len(sys.modules) != PROCESS.spec_module_count:
-        PROCESS.spec_module_count = len(sys.modules)
+    if len(sys.modules) != _modules.count:
+        _modules.count = len(sys.modules)
         for name, module in sys.modules.copy().items():
-            if name not in PROCESS.module_specs and _file_of(name, module):
-                PROCESS.module_specs[name] = module.__spec__
-    return [found for name in list(PROCESS.module_specs) if type(found := sys.modules.get(name)) is types.ModuleType]
+            if name not in _modules.specs and _file_of(name, module):
+                _modules.specs[name] = module.__spec__
+    return [found for name in list(_modules.specs) if type(found := sys.modules.get(name)) is types.ModuleType]
 
 
 def edited_modules() -> dict[str, int]:
@@ -267,17 +289,17 @@ def edited_modules() -> dict[str, int]:
     are included too.
     """
     user_modules()
-    for name, known in list(PROCESS.module_specs.items()):
+    for name, known in list(_modules.specs.items()):
         spec = getattr(sys.modules.get(name), "__spec__", known)
         if spec is not known:
-            PROCESS.module_specs[name], PROCESS.reimport_counts[name] = spec, PROCESS.reimport_counts.get(name, 0) + 1
-    edited = (notebook.edited_unimported() if PROCESS.in_notebook else {}) | PROCESS.reimport_counts
-    for name in list(PROCESS.module_specs) if PROCESS.in_notebook else ():
+            _modules.specs[name], _modules.reimport_counts[name] = spec, _modules.reimport_counts.get(name, 0) + 1
+    edited = (notebook.edited_unimported() if _modules.in_notebook else {}) | _modules.reimport_counts
+    for name in list(_modules.specs) if _modules.in_notebook else ():
         with contextlib.suppress(OSError):
             mtime_ns = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
-            if PROCESS.module_mtimes.setdefault(name, mtime_ns) != mtime_ns:
-                edited[name] = mtime_ns + PROCESS.reimport_counts.get(name, 0)
-    return edited | PROCESS.module_versions  # a worker also forwards the versions that it received
+            if _modules.mtimes.setdefault(name, mtime_ns) != mtime_ns:
+                edited[name] = mtime_ns + _modules.reimport_counts.get(name, 0)
+    return edited | _modules.versions  # a worker also forwards the versions that it received
 
 
 def _file_of(name: str, module: Any) -> str:
@@ -299,8 +321,8 @@ def _second(_: Any, value: Any) -> Any:
 
 def _reload(modules: dict[str, int]) -> None:
     for name, version in modules.items():
-        if PROCESS.module_versions.get(name) != version:
-            PROCESS.module_versions[name] = version
+        if _modules.versions.get(name) != version:
+            _modules.versions[name] = version
             if name in sys.modules:
                 importlib.invalidate_caches()
                 with contextlib.suppress(ModuleNotFoundError):  # the module's directory is no longer on the import path

@@ -10,18 +10,25 @@ process that defined it therefore returns the original class.
 
 import contextlib
 import enum
+import threading
 import types
 import typing
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from zmesh._runtime.values import registrations
-from zmesh._runtime.values.state import PROCESS
+from zmesh._runtime.values.state import CLASSES
 from zmesh.exceptions import SerializationError
 
 _ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
 _ENUM_TABLES = frozenset(("_member_names_", "_member_map_", "_member_type_", "_value2member_map_", "__new__"))
 _OWN_STORAGE = ("__dict__", "__weakref__", "_abc_impl")  # Python creates these with each class
+
+hooks_lock = threading.RLock()  # held while the hooks of classes are replaced
+_by_identity: WeakValueDictionary[str, type[Any]] = WeakValueDictionary()
+# For each received class, the names of the attributes that any sender has supplied.
+_sent_attributes: WeakKeyDictionary[type[Any], set[str]] = WeakKeyDictionary()
 
 
 class Recipe(typing.NamedTuple):
@@ -56,8 +63,8 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
             equals the inherited value.
     """
     identity = identity_in(arguments)
-    PROCESS.class_by_identity[identity] = cls
-    PROCESS.by_value_classes[cls] = identity
+    _by_identity[identity] = cls
+    CLASSES.identities[cls] = identity
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
     # This attribute cannot be sent because it refers to the namespace of the class body.
@@ -122,14 +129,14 @@ def _data_of(member: Any) -> tuple[type[Any], tuple[Any, ...]]:
 def make_class(create: Callable[..., type[Any]], arguments: tuple[Any, ...]) -> type[Any]:
     """Return the class with this cloudpickle tracking ID. If the ID is unknown, create an empty class."""
     identity = identity_in(arguments)
-    cls = PROCESS.class_by_identity.get(identity)
+    cls = _by_identity.get(identity)
     if cls is None:
         from cloudpickle.cloudpickle import _lookup_class_or_track
 
         # Register the tracking ID with cloudpickle too, so that the class keeps its ID when it is pickled again.
-        cls = PROCESS.class_by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
-        PROCESS.by_value_classes[cls] = identity
-        PROCESS.received_classes[cls] = frozenset(vars(cls))
+        cls = _by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
+        CLASSES.identities[cls] = identity
+        CLASSES.received[cls] = frozenset(vars(cls))
     return cls
 
 
@@ -162,17 +169,15 @@ def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: d
 def _importable(metaclass: type[Any]) -> Any:
     """Return the first class in a metaclass's MRO that is not pickled by value."""
     return next(
-        ancestor
-        for ancestor in metaclass.__mro__
-        if ancestor not in PROCESS.by_value_classes and issubclass(ancestor, type)
+        ancestor for ancestor in metaclass.__mro__ if ancestor not in CLASSES.identities and issubclass(ancestor, type)
     )
 
 
 @contextlib.contextmanager
 def _without_hooks(bases: tuple[type[Any], ...]) -> Iterator[None]:
     """Temporarily remove `__init_subclass__` from the ancestors that are pickled by value."""
-    ancestors = {ancestor for base in bases for ancestor in base.__mro__ if ancestor in PROCESS.by_value_classes}
-    with PROCESS.class_hooks_lock:
+    ancestors = {ancestor for base in bases for ancestor in base.__mro__ if ancestor in CLASSES.identities}
+    with hooks_lock:
         hooks = {
             ancestor: vars(ancestor)["__init_subclass__"]
             for ancestor in ancestors
@@ -223,7 +228,7 @@ def create_enum(
 
 def is_received(cls: Any) -> bool:
     """Return whether this is a class that another process has defined."""
-    return isinstance(cls, type) and cls in PROCESS.received_classes
+    return isinstance(cls, type) and cls in CLASSES.received
 
 
 def attributes_of(cls: type[Any]) -> dict[str, Any]:
@@ -239,7 +244,7 @@ def flatten(attributes: dict[str, Any], members: dict[str, dict[str, Any]]) -> d
 
 def note_sent(cls: type[Any], names: Iterable[str]) -> None:
     """Record which attributes of a class came from a pickle, as opposed to being added by code in this process."""
-    PROCESS.sent_attributes.setdefault(cls, set()).update(names)
+    _sent_attributes.setdefault(cls, set()).update(names)
 
 
 def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[str] = (), *, replace: bool) -> None:
@@ -250,8 +255,8 @@ def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[s
         replace: also remove the attributes that code in this process has added.
     """
     current, metaclass, is_changed = vars(cls), _importable(type(cls)), False
-    for name in current.keys() - attributes.keys() - PROCESS.received_classes[cls]:
-        if name not in keep and (replace or name in PROCESS.sent_attributes.get(cls, ())):
+    for name in current.keys() - attributes.keys() - CLASSES.received[cls]:
+        if name not in keep and (replace or name in _sent_attributes.get(cls, ())):
             metaclass.__delattr__(cls, name)
     for name, value in attributes.items():
         if "." in name and isinstance(cls, enum.EnumType):

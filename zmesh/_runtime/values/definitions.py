@@ -9,9 +9,15 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._runtime.values import classes, main_module
-from zmesh._runtime.values.state import CAPSULES_MAX, PROCESS, THREAD, Table
+from zmesh._runtime.values.state import CAPSULES_MAX, CLASSES, TASK, THREAD, Table
 from zmesh._runtime.values.state import Definitions as Definitions
+
+pool_classes: weakref.WeakSet[type[Any]] = weakref.WeakSet()  # classes whose attributes pool_globals.py manages
+_class_owners: weakref.WeakKeyDictionary[type[Any], weakref.ReferenceType[Definitions]] = weakref.WeakKeyDictionary()
+# Functions and classes that were loaded from cached pickles, by digest.
+_opened_capsules: BoundedDict[bytes, tuple[Any, Definitions]] = BoundedDict(CAPSULES_MAX)
 
 
 def install(definitions: Definitions) -> None:
@@ -27,10 +33,10 @@ def install(definitions: Definitions) -> None:
 
 def _acquire(definitions: Definitions, cls: type[Any], attributes: dict[str, Any]) -> None:
     release(cls)
-    PROCESS.class_owners[cls] = weakref.ref(definitions)
+    _class_owners[cls] = weakref.ref(definitions)
     definitions.classes[cls] = attributes
     if cls in definitions.tables:
-        PROCESS.class_tables[cls] = definitions.tables[cls]
+        CLASSES.tables[cls] = definitions.tables[cls]
     classes.set_attributes(cls, attributes, replace=definitions.is_private)
 
 
@@ -43,14 +49,12 @@ def load[T](read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]
 
 def load_once(digest: bytes, read: Callable[[], Any]) -> tuple[Any, Definitions]:
     """Like `load`, but reuse and install the result of an earlier call with the same digest."""
-    opened = PROCESS.opened_capsules.get(digest)
+    opened = _opened_capsules.get(digest)
     if opened is not None and opened[1].is_intact:
         _, definitions = opened
         install(definitions)
         return opened
-    if len(PROCESS.opened_capsules) >= CAPSULES_MAX:
-        PROCESS.opened_capsules.clear()
-    opened = PROCESS.opened_capsules[digest] = load(read, is_private=False)
+    opened = _opened_capsules[digest] = load(read, is_private=False)
     return opened
 
 
@@ -65,23 +69,23 @@ def run_with(definitions: Definitions | None) -> None:
     While these definitions are active, unpickling an instance does not overwrite its class, but is merged with it until
     `undo` is called. If `definitions` is None, as in an actor, all classes are merged, and permanently.
     """
-    PROCESS.running = definitions
-    PROCESS.undo.clear()
+    TASK.definitions = definitions
+    TASK.undo.clear()
     if definitions is not None:
         install(definitions)
 
 
 def forget_tasks() -> None:
     """Discard what earlier tasks have left in classes, so that an actor or trial does not inherit it."""
-    PROCESS.opened_capsules.clear()
-    for cls in [cls for cls in PROCESS.class_tables if classes.is_received(cls) and not is_pinned(cls)]:
+    _opened_capsules.clear()
+    for cls in [cls for cls in CLASSES.tables if classes.is_received(cls) and not is_pinned(cls)]:
         release(cls)
 
 
 def undo() -> None:
     """Give the previous task's function the variables back that its arguments have replaced."""
-    while PROCESS.undo:
-        _, revert = PROCESS.undo.popitem()
+    while TASK.undo:
+        _, revert = TASK.undo.popitem()
         revert()
 
 
@@ -104,7 +108,7 @@ def define(name: str, definition: Any) -> None:
 
 def _define_unless_in_use(name: str, definition: Any) -> None:
     # Do not rebind the running function's definitions, because its pickled arguments refer to them by name.
-    if PROCESS.running is None or name not in PROCESS.running.names:
+    if TASK.definitions is None or name not in TASK.definitions.names:
         main_module.define(name, definition)
 
 
@@ -126,15 +130,15 @@ def add_tables(tables: dict[type[Any], Table]) -> None:
     """Add the versions of the classes that `fill_class` was just given."""
     definitions = THREAD.loading
     for cls, table in tables.items():
-        if cls not in PROCESS.class_tables and owner_of(cls) is definitions and cls not in PROCESS.pool_classes:
-            PROCESS.class_tables[cls] = table
+        if cls not in CLASSES.tables and owner_of(cls) is definitions and cls not in pool_classes:
+            CLASSES.tables[cls] = table
         if definitions is not None:
             definitions.tables.setdefault(cls, table)
 
 
 def owner_of(cls: type[Any]) -> Definitions | None:
     """Return the definitions whose copy of a class is active."""
-    owner = PROCESS.class_owners.get(cls)
+    owner = _class_owners.get(cls)
     return None if owner is None else owner()
 
 
@@ -142,18 +146,18 @@ def is_pinned(cls: type[Any]) -> bool:
     """Return whether a class belongs to a pool or to the running function, which has the script's current version."""
     if is_loading_private():
         return False
-    return cls in PROCESS.pool_classes or (PROCESS.running is not None and owner_of(cls) is PROCESS.running)
+    return cls in pool_classes or (TASK.definitions is not None and owner_of(cls) is TASK.definitions)
 
 
 def _is_kept(cls: type[Any], is_versioned: bool) -> bool:
     """Note that a pickle contains a class, and return whether the active copy stays. See merging.py."""
-    is_repeated, is_actor = cls in (THREAD.loaded or ()), PROCESS.running is None
+    is_repeated, is_actor = cls in (THREAD.loaded or ()), TASK.definitions is None
     if THREAD.is_updating:
-        is_known = cls in PROCESS.class_tables or cls in PROCESS.class_owners
+        is_known = cls in CLASSES.tables or cls in _class_owners
         return is_repeated or is_pinned(cls) or (is_actor and is_known)
     if THREAD.loaded is not None:
         THREAD.loaded[cls] = is_repeated
-    table = PROCESS.class_tables.get(cls) if is_versioned else None
+    table = CLASSES.tables.get(cls) if is_versioned else None
     if is_loading_private():
         return table is not None and owner_of(cls) is THREAD.loading
     return is_pinned(cls) or (table is not None and (is_actor or (is_repeated and table.has_assignments)))
@@ -161,9 +165,9 @@ def _is_kept(cls: type[Any], is_versioned: bool) -> bool:
 
 def release(cls: type[Any]) -> None:
     """Deactivate the current copy of a class, saving its attributes so that `install` can restore them."""
-    PROCESS.class_tables.pop(cls, None)
-    PROCESS.variable_changes += 1
+    CLASSES.tables.pop(cls, None)
+    CLASSES.variable_changes += 1
     owner = owner_of(cls)
     if owner is not None:
         owner.classes[cls] = classes.attributes_of(cls)
-        del PROCESS.class_owners[cls]
+        del _class_owners[cls]

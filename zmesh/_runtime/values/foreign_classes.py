@@ -10,11 +10,14 @@ import pickle
 import re
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakSet
 
 from zmesh._runtime.values import classes, definitions
-from zmesh._runtime.values.state import PROCESS
+from zmesh._runtime.values.state import TASK
 
 _CLASS = re.compile(b"_class_setstate")  # unlike `in`, this also searches a buffer
+
+_foreign: WeakSet[type[Any]] = WeakSet()  # classes that were created from pickles of cloudpickle
 
 
 class Unpickler(pickle.Unpickler):
@@ -39,19 +42,19 @@ def cloud_loads(data: bytes | memoryview) -> Any:
 def _make_class(make: Callable[..., type[Any]], *arguments: Any) -> type[Any]:
     from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_ID
 
-    with PROCESS.class_hooks_lock:
+    with classes.hooks_lock:
         cls: type[Any] | None = _DYNAMIC_CLASS_TRACKER_BY_ID.get(classes.identity_in(arguments))
         if cls is None:
             cls = make(*arguments)
-            PROCESS.foreign_classes.add(cls)
+            _foreign.add(cls)
     return cls
 
 
 def _set_state(set_state: Callable[..., object], cls: type[Any], state: Any) -> None:
     if classes.is_received(cls):
-        is_in_use = PROCESS.running is not None and cls in PROCESS.running.classes
+        is_in_use = TASK.definitions is not None and cls in TASK.definitions.classes
     else:
-        is_in_use = cls not in PROCESS.foreign_classes
+        is_in_use = cls not in _foreign
     if not is_in_use:
         definitions.release(cls)
         set_state(cls, state)

@@ -7,7 +7,19 @@ import types
 from typing import Any
 
 from zmesh._base.user_modules import is_in_environment
-from zmesh._runtime.values.state import PROCESS
+
+
+class _ScannedModules:
+    """What is known about the imported modules. They are scanned again when their number changes."""
+
+    def __init__(self) -> None:
+        self.module_count = 0
+        self.is_importable = {"__main__": True}
+        self.unimportable: tuple[bytes, ...] = ()
+        self.extensions: dict[str, str] = {}  # files of extension modules outside the import path, by module name
+
+
+_scanned = _ScannedModules()
 
 
 def unimportable() -> tuple[bytes, ...]:
@@ -16,17 +28,17 @@ def unimportable() -> tuple[bytes, ...]:
     No receiver could import them, so they are pickled by value. The tests that `pytest --import-mode=importlib` loads
     are an example. The result is cached until the number of modules changes.
     """
-    if len(sys.modules) != PROCESS.importable_module_count:
+    if len(sys.modules) != _scanned.module_count:
         # Threads may scan at the same time, so each thread works on a copy and publishes its result before marking the
         # modules as scanned. There is no lock, because it could deadlock if a finder imports a module, and a forked
         # child could inherit it locked.
-        names, known = list(sys.modules), PROCESS.is_importable.copy()
+        names, known = list(sys.modules), _scanned.is_importable.copy()
         unimportable = [name.encode() for name in names if name not in known and not _is_importable(name, known)]
-        added = tuple(name for name in unimportable if name not in PROCESS.unimportable)
-        PROCESS.unimportable += added
-        PROCESS.is_importable.update(known)
-        PROCESS.importable_module_count = len(names)
-    return PROCESS.unimportable
+        added = tuple(name for name in unimportable if name not in _scanned.unimportable)
+        _scanned.unimportable += added
+        _scanned.is_importable.update(known)
+        _scanned.module_count = len(names)
+    return _scanned.unimportable
 
 
 def is_bound(definition: Any) -> bool:
@@ -51,7 +63,7 @@ def is_by_value(module: types.ModuleType) -> bool:
 def extensions() -> dict[str, str]:
     """Return {module name: file} for loaded extension modules that an import would not find."""
     unimportable()
-    return dict(PROCESS.extensions)
+    return dict(_scanned.extensions)
 
 
 def _is_importable(name: str, known: dict[str, bool]) -> bool:
@@ -75,7 +87,7 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
             except Exception:  # a faulty finder or an odd attribute must not fail the pickle
                 return True
             if not known[name] and str(attributes.get("__file__")).endswith(".so"):
-                known[name], PROCESS.extensions[name] = True, attributes["__file__"]
+                known[name], _scanned.extensions[name] = True, attributes["__file__"]
     return known[name]
 
 

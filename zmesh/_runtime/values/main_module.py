@@ -9,9 +9,16 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._runtime.values.state import PROCESS
-
 PLAIN = (bool, int, float, complex, str, bytes, type(None))  # equal values of these types are interchangeable
+
+
+class _Main:
+    """Holds the module that replaces `__main__` in a worker. A driver keeps its own, and has None."""
+
+    module: types.ModuleType | None = None
+
+
+MAIN = _Main()
 
 
 def define(name: str, definition: Any) -> None:
@@ -20,7 +27,7 @@ def define(name: str, definition: Any) -> None:
     Args:
         name: qualified name. If the outer class of "Outer.Inner" is missing, a namespace takes its place.
     """
-    namespace: Any = PROCESS.main
+    namespace: Any = MAIN.module
     if namespace is None:
         return
     *outer, last = name.split(".")
@@ -34,7 +41,7 @@ def define(name: str, definition: Any) -> None:
 
 def is_worker() -> bool:
     """Return whether this process has the `__main__` of a worker, and not that of a driver."""
-    return PROCESS.main is not None
+    return MAIN.module is not None
 
 
 def is_defined(name: str, definition: Any) -> bool:
@@ -44,17 +51,17 @@ def is_defined(name: str, definition: Any) -> bool:
 
 def names() -> dict[str, Any]:
     """Return the contents of `__main__` in a worker, or an empty dict in a driver."""
-    return {} if PROCESS.main is None else vars(PROCESS.main)
+    return {} if MAIN.module is None else vars(MAIN.module)
 
 
 def adopt(definition: Any, define: Callable[[str, Any], None]) -> None:
     """Bind the undecorated function or class of a task or actor to its name in the worker's `__main__`."""
     name = getattr(definition, "__qualname__", None)
-    if PROCESS.main is None or not name or getattr(definition, "__module__", None) != "__main__":
+    if MAIN.module is None or not name or getattr(definition, "__module__", None) != "__main__":
         return
     if "<locals>" not in name:
         define(name, definition)
     for member in (definition, *vars(definition).values()):
         if type(member) is types.FunctionType and "__file__" in member.__globals__:
             # `inspect` needs `__main__.__file__` to find the source code of classes.
-            PROCESS.main.__file__ = member.__globals__["__file__"]
+            MAIN.module.__file__ = member.__globals__["__file__"]

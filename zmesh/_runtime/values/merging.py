@@ -15,7 +15,7 @@ from typing import Any
 from zmesh._core.objects.variables import Variable, Version
 from zmesh._runtime.values import classes, definitions, main_module, versions
 from zmesh._runtime.values.snapshots import is_constant
-from zmesh._runtime.values.state import PROCESS, THREAD, Definitions
+from zmesh._runtime.values.state import CLASSES, TASK, THREAD, Definitions
 from zmesh._runtime.values.updates import ClassUpdate
 from zmesh._runtime.values.versions import UNDEFINED, Manifest, Scope
 from zmesh.exceptions import SerializationError
@@ -43,7 +43,7 @@ def with_updates[T](updates: Mapping[str, ClassUpdate], read: Callable[..., T], 
     with THREAD.using(updates=updates, loaded=seen):
         value = read(*arguments)
         loaded = [cls for cls in seen if not definitions.is_pinned(cls)]
-        for update, cls in {updates.get(PROCESS.by_value_classes[cls]): cls for cls in reversed(loaded)}.items():
+        for update, cls in {updates.get(CLASSES.identities[cls]): cls for cls in reversed(loaded)}.items():
             problem = update and (update.problem or _apply(update, value, loaded))
             if problem:
                 raise SerializationError(f"a stored {cls.__name__} would use old script variables, because {problem}")
@@ -52,7 +52,7 @@ def with_updates[T](updates: Mapping[str, ClassUpdate], read: Callable[..., T], 
 
 def _apply(update: ClassUpdate, value: Any, loaded: list[type[Any]]) -> str:
     """Update the classes that were just loaded with `value`. Return the problem, if any."""
-    if PROCESS.last_update == (update.digest, *map(id, loaded), PROCESS.variable_changes):
+    if TASK.last_update == (update.digest, *map(id, loaded), CLASSES.variable_changes):
         return ""
     blob, *buffers = update.parts
     buffers = list(map(bytearray, buffers)) if definitions.is_loading_private() else buffers
@@ -62,13 +62,13 @@ def _apply(update: ClassUpdate, value: Any, loaded: list[type[Any]]) -> str:
     except Exception as error:  # the cause may be one of the other classes, which the call does not use
         return f"its current version cannot be loaded: {error!r}"
     # Classes that were loaded from a file have no versions. Their values count as old, and their updates as new.
-    unversioned = {cls: classes.attributes_of(cls) for cls in loaded if cls not in PROCESS.class_tables}
-    PROCESS.class_tables.update(versions.track(unversioned, {}))
+    unversioned = {cls: classes.attributes_of(cls) for cls in loaded if cls not in CLASSES.tables}
+    CLASSES.tables.update(versions.track(unversioned, {}))
     source.tables = source.tables or versions.track(source.classes, {}, ((math.inf,),))
     names = ", ".join(dict.fromkeys(merge(source, value, updated=loaded)))
     for cls in unversioned:
-        PROCESS.class_tables.pop(cls, None)
-    PROCESS.last_update = update.digest, *map(id, loaded), PROCESS.variable_changes
+        CLASSES.tables.pop(cls, None)
+    TASK.last_update = update.digest, *map(id, loaded), CLASSES.variable_changes
     return names and f"it shares {names} with its class, which has changed. Store the instance again"
 
 
@@ -78,19 +78,19 @@ def merge(source: Definitions, value: Any = None, updated: Collection[type[Any]]
     If `source` is an update, `updated` holds the classes in `value`, and the result names the variables that were left
     alone because `value` refers to their objects.
     """
-    if source.merged_at == PROCESS.variable_changes:
+    if source.merged_at == CLASSES.variable_changes:
         return []
-    kept = [cls for cls, table in source.tables.items() if PROCESS.class_tables.get(cls, table) is not table]
+    kept = [cls for cls, table in source.tables.items() if CLASSES.tables.get(cls, table) is not table]
     kept = kept if updated is None else [cls for cls in kept if cls in updated]
     shared = _Merge(source, value, kept, is_update=updated is not None).run() if kept else []
-    source.merged_at = PROCESS.variable_changes
+    source.merged_at = CLASSES.variable_changes
     return shared
 
 
 class _Merge:
     def __init__(self, source: Definitions, value: Any, kept: list[type[Any]], is_update: bool) -> None:
         self._source, self._kept, self._is_update = source, kept, is_update
-        self._actor = versions.author() if PROCESS.running is None else ""
+        self._actor = versions.author() if TASK.definitions is None else ""
         self._is_pinned, self._is_private = any(map(definitions.is_pinned, kept)), definitions.is_loading_private()
         self._is_same_call = is_update or self._is_private or any(map((THREAD.loaded or {}).get, kept))
         self._ids_in_value = functools.cache(lambda: versions.Hasher().objects_in(value).keys())
@@ -99,7 +99,7 @@ class _Merge:
         source, shared, remaining = self._source, [], []
         has_new_classes = len(self._kept) < len(source.tables)
         has_new_code = has_new_classes and not self._is_update
-        own = versions.scopes_of({cls: classes.attributes_of(cls) for cls in self._kept}, PROCESS.class_tables)
+        own = versions.scopes_of({cls: classes.attributes_of(cls) for cls in self._kept}, CLASSES.tables)
         for ours, theirs in itertools.product(own, versions.scopes_of(source.classes, source.tables)):
             is_global = type(ours.target) is dict  # a global that the other copy lacks stays; an attribute does not
             names = [name for name in theirs.table if name in ours.table] if is_global else ours.table | theirs.table
@@ -120,9 +120,9 @@ class _Merge:
         variable: Variable = ours.table.get(name) or Variable()
         if offered in (variable.version, variable.received):
             return False
-        has_run = bool(self._actor) or not (PROCESS.is_loading_call or self._is_private)
+        has_run = bool(self._actor) or not (TASK.is_loading_call or self._is_private)
         variable = _refresh(ours, name) if has_run else variable
-        yields = variable.yields_to(offered, PROCESS.depth, self._actor, self._is_same_call, has_run)
+        yields = variable.yields_to(offered, TASK.depth, self._actor, self._is_same_call, has_run)
         if offered.discards(variable.version) or variable.version.discards(offered):
             raise SerializationError(_DISCARDED % name, name)
         return yields
@@ -153,12 +153,12 @@ class _Merge:
 
     def _take(self, ours: Scope, theirs: Scope, name: str) -> None:
         if self._is_pinned and (isinstance(ours.target, dict) or definitions.is_pinned(ours.target)):
-            PROCESS.undo.setdefault((id(ours.table), name), functools.partial(_assign, ours, *_entry(ours, name)))
+            TASK.undo.setdefault((id(ours.table), name), functools.partial(_assign, ours, *_entry(ours, name)))
         _assign(ours, *_entry(theirs, name))
         for cls in self._kept:
-            PROCESS.class_tables[cls].has_assignments |= self._source.tables[cls].has_assignments
+            CLASSES.tables[cls].has_assignments |= self._source.tables[cls].has_assignments
             # In a task, a capsule is cached together with its update; see `by_value._open`.
-            is_expected = self._is_update and not self._actor and PROCESS.by_value_classes[cls] in THREAD.updates
+            is_expected = self._is_update and not self._actor and CLASSES.identities[cls] in THREAD.updates
             if not is_expected and (owner := definitions.owner_of(cls)):
                 owner.is_intact = False
 
@@ -169,7 +169,7 @@ def _entry(scope: Scope, name: str) -> tuple[str, Any, Variable]:
 
 def _assign(scope: Scope, name: str, value: Any, variable: Variable) -> None:
     scope.table[name] = variable
-    PROCESS.variable_changes += 1
+    CLASSES.variable_changes += 1
     target, assigned = scope.target, {} if value is UNDEFINED else {name: value}
     if isinstance(target, dict):
         target.update(assigned) if assigned else target.pop(name, None)

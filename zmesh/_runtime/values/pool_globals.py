@@ -13,9 +13,37 @@ from typing import Any
 
 from zmesh._runtime.values import classes, definitions, main_module
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
-from zmesh._runtime.values.state import PROCESS, Scope
+from zmesh._runtime.values.state import CLASSES
 
 _ABSENT = object()
+
+
+class Scope:
+    """The globals of a script, or the attributes of one of its classes, in a pool worker.
+
+    Attributes:
+        pinned: The variables that the initializer has set or modified.
+        versions: The digest of each variable's value as the driver last sent it.
+    """
+
+    def __init__(self, target: dict[str, Any] | type[Any]) -> None:
+        self.target = target
+        self.values: Mapping[str, Any] = target if isinstance(target, dict) else vars(target)
+        self.pinned: set[str] = set()
+        self.versions: dict[str, bytes] = {}
+
+
+class _PoolWorker:
+    """The state of this process, if it is a pool's worker."""
+
+    def __init__(self) -> None:
+        self.is_started = False
+        # This worker's copy of each of the driver's globals dicts, by the key that the driver assigned.
+        self.namespaces: dict[Any, dict[str, Any]] = {}
+        self.scopes: dict[int, Scope] = {}  # by id() of the namespace or class
+
+
+_worker = _PoolWorker()
 
 
 def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> None:
@@ -37,21 +65,21 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
 
 def start() -> None:
     """Make this process a pool worker, unless it is the driver itself, as in local mode."""
-    PROCESS.is_pool_worker = main_module.is_worker()
+    _worker.is_started = main_module.is_worker()
 
 
 def run_initializer(initializer: Callable[..., object], initargs: tuple[Any, ...]) -> None:
     """Call the pool's initializer, and protect the variables that it sets or modifies from later overwriting."""
-    before = {key: dict(scope.values) for key, scope in PROCESS.pool_scopes.items()}
+    before = {key: dict(scope.values) for key, scope in _worker.scopes.items()}
     snapshots = [
-        (PROCESS.pool_scopes[key], Snapshot(name, value))
+        (_worker.scopes[key], Snapshot(name, value))
         for key, values in before.items()
         for name, value in values.items()
         if not name.startswith("__") and not is_constant(value)
     ]
     initializer(*initargs)
     for key, values in before.items():
-        scope = PROCESS.pool_scopes[key]
+        scope = _worker.scopes[key]
         scope.pinned |= {name for name, value in scope.values.items() if values.get(name, _ABSENT) is not value}
     for scope, snapshot in snapshots:
         if snapshot.name not in scope.pinned and snapshot.differs():
@@ -60,19 +88,19 @@ def run_initializer(initializer: Callable[..., object], initargs: tuple[Any, ...
 
 def namespace(key: Any, initial: dict[str, Any]) -> dict[str, Any]:
     """Return the globals for a function that is being unpickled."""
-    if not PROCESS.is_pool_worker:
+    if not _worker.is_started:
         return initial
-    if key not in PROCESS.pool_namespaces:
-        PROCESS.pool_namespaces[key] = initial
-        PROCESS.pool_scopes[id(initial)] = Scope(initial)
-    return PROCESS.pool_namespaces[key]
+    if key not in _worker.namespaces:
+        _worker.namespaces[key] = initial
+        _worker.scopes[id(initial)] = Scope(initial)
+    return _worker.namespaces[key]
 
 
 def fill_function(function: Any, state: tuple[Any, Any, dict[str, Any], dict[str, bytes]]) -> None:
     """Set an unpickled function's state and globals. A pool worker takes only the globals that the driver changed."""
     setter, own, values, versions = state
     setter(function, own)
-    scope = PROCESS.pool_scopes.get(id(function.__globals__))
+    scope = _worker.scopes.get(id(function.__globals__))
     if scope is None:
         function.__globals__.update(values)
     else:
@@ -81,14 +109,14 @@ def fill_function(function: Any, state: tuple[Any, Any, dict[str, Any], dict[str
 
 def fill_class(cls: type[Any], attributes: dict[str, Any], versions: dict[str, bytes]) -> None:
     """Apply the attributes of an unpickled class. A pool worker takes only those that the driver has changed."""
-    if not PROCESS.is_pool_worker:
+    if not _worker.is_started:
         definitions.fill_class(cls, attributes)
         return
-    if id(cls) not in PROCESS.pool_scopes:
-        PROCESS.pool_scopes[id(cls)] = Scope(cls)
-        PROCESS.pool_classes.add(cls)  # other pickles no longer change its attributes
-        PROCESS.class_tables.pop(cls, None)
-    definitions.step(_merge, PROCESS.pool_scopes[id(cls)], attributes, versions)
+    if id(cls) not in _worker.scopes:
+        _worker.scopes[id(cls)] = Scope(cls)
+        definitions.pool_classes.add(cls)  # other pickles no longer change its attributes
+        CLASSES.tables.pop(cls, None)
+    definitions.step(_merge, _worker.scopes[id(cls)], attributes, versions)
 
 
 def known_to_caller() -> Mapping[str, Any] | None:
@@ -96,8 +124,6 @@ def known_to_caller() -> Mapping[str, Any] | None:
 
     Pickled results refer to these classes by name, so the worker's globals are not sent back to the driver.
     """
-    if not PROCESS.is_pool_worker:
+    if not _worker.is_started:
         return None
-    return {
-        name: definition for name, definition in main_module.names().items() if id(definition) in PROCESS.pool_scopes
-    }
+    return {name: definition for name, definition in main_module.names().items() if id(definition) in _worker.scopes}

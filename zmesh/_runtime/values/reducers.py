@@ -14,7 +14,7 @@ from typing import Any
 from zmesh._base.generators import GLOBAL_GENERATORS, is_global_generator
 from zmesh._base.pickling import REDUCERS, DispatchTable
 from zmesh._runtime.values import slices
-from zmesh._runtime.values.state import PROCESS, SentinelKey
+from zmesh._runtime.values.state import SentinelKey
 
 # Objects that are pickled by name, so that each process uses its own instance. Each key is the (module, name) of the
 # object's class, and each value is the (module, attribute) that holds the object. A copy of a global random generator
@@ -26,20 +26,31 @@ _SINGLETONS = GLOBAL_GENERATORS | {
 }
 
 
+class _MergedReducers:
+    """The cache of `plain_table`."""
+
+    def __init__(self) -> None:
+        # The module count and copies of the tables that were merged, and the result.
+        self.latest: tuple[tuple[int, DispatchTable, DispatchTable], DispatchTable] = (0, {}, {}), {}
+
+
+_merged = _MergedReducers()
+
+
 def plain_table() -> DispatchTable:
     """Return the dispatch table for the standard pickler.
 
     A reducer that the program has registered for an array or tensor class takes precedence over the reducer in
     slices.py.
     """
-    sources, merged = PROCESS.merged_reducers
+    sources, merged = _merged.latest
     if sources != (len(sys.modules), copyreg.dispatch_table, REDUCERS):
         sources = len(sys.modules), dict(copyreg.dispatch_table), dict(REDUCERS)
         merged = slices.reducers() | sources[1] | sources[2]
         merged[object] = _reduce_sentinel
         for cls in filter(None, (getattr(sys.modules.get(module), name, None) for module, name in _SINGLETONS)):
             merged[cls] = functools.partial(_reduce_possible_singleton, merged.get(cls))
-        PROCESS.merged_reducers = sources, merged
+        _merged.latest = sources, merged
     return merged
 
 

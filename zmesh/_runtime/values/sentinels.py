@@ -20,34 +20,50 @@ from typing import Any
 
 from zmesh._base.log import warn
 from zmesh._runtime.values.importability import unimportable
-from zmesh._runtime.values.state import PROCESS, SentinelKey
+from zmesh._runtime.values.state import SentinelKey
 
 PRUNE_MIN = 1024  # unused sentinels are removed once the table has grown by this number, and has doubled
 _TOKEN_PREFIX, _TOKEN_BYTES = b"zmesh sentinel", 16
 
 
+class _KnownSentinels:
+    """The sentinels that this process has sent or received, and those in its modules."""
+
+    def __init__(self) -> None:
+        self.by_key: dict[SentinelKey, object] = {}
+        self.keys: dict[int, SentinelKey] = {}  # by the sentinel's id()
+        self.in_use = 0  # the size of those two tables when they were last pruned
+        self.lock = threading.RLock()  # guards the three attributes above
+        self.modules: dict[tuple[int, bool], str] = {}  # by id(), and whether it is an attribute of a class
+        self.searched = {"__main__", "__mp_main__"}
+        self.module_count = 0  # the size of `sys.modules` at the last search
+
+
+_known = _KnownSentinels()
+
+
 def key_of(sentinel: object) -> SentinelKey:
     """Return the key of a sentinel. Its name is the one that the sentinel had when it was first pickled."""
-    key = PROCESS.sentinel_keys.get(id(sentinel))
+    key = _known.keys.get(id(sentinel))
     if key is None:
         key = (_TOKEN_PREFIX + os.urandom(_TOKEN_BYTES), *_location_of(sentinel))
-        with PROCESS.sentinels_lock:
-            if id(sentinel) not in PROCESS.sentinel_keys:
+        with _known.lock:
+            if id(sentinel) not in _known.keys:
                 _intern(key, sentinel)
-    return PROCESS.sentinel_keys[id(sentinel)]
+    return _known.keys[id(sentinel)]
 
 
 def load(key: SentinelKey) -> object:
     """Return this process's sentinel for a key, which is a new object if the process has none."""
     token, module, name = key
-    with PROCESS.sentinels_lock:
-        sentinel = PROCESS.sentinels.get(key)
+    with _known.lock:
+        sentinel = _known.by_key.get(key)
     # A token with `__main__` is not looked up by name, because it may be from another script.
     if sentinel is None and module and (module != "__main__" or not token):
         sentinel = _find(module, name)
-    with PROCESS.sentinels_lock:
+    with _known.lock:
         if sentinel is None and not token:  # a worker has received the script's sentinels, but not under their names
-            sentinel = next((one for other, one in reversed(PROCESS.sentinels.items()) if other[1:] == key[1:]), None)
+            sentinel = next((one for other, one in reversed(_known.by_key.items()) if other[1:] == key[1:]), None)
         return _intern(key, object()) if sentinel is None else sentinel
 
 
@@ -66,10 +82,10 @@ def without_tokens(data: bytes) -> bytes:
 
 
 def _intern(key: SentinelKey, default: object) -> object:
-    if len(PROCESS.sentinels) >= 2 * PROCESS.sentinels_in_use + PRUNE_MIN:
+    if len(_known.by_key) >= 2 * _known.in_use + PRUNE_MIN:
         _prune()
-    sentinel = PROCESS.sentinels.setdefault(key, default)
-    PROCESS.sentinel_keys[id(sentinel)] = key
+    sentinel = _known.by_key.setdefault(key, default)
+    _known.keys[id(sentinel)] = key
     return sentinel
 
 
@@ -120,10 +136,10 @@ def _names_in_module(module: str, *, of_classes: bool) -> dict[object, str]:
 
 def _location_of(sentinel: object) -> tuple[str, str]:
     """Return the (module, name) of a sentinel, or empty strings. An importable module takes precedence."""
-    if len(sys.modules) != PROCESS.sentinel_module_count:
+    if len(sys.modules) != _known.module_count:
         _search_modules()
     for of_classes in (False, True):
-        module = PROCESS.sentinel_modules.get((id(sentinel), of_classes))
+        module = _known.modules.get((id(sentinel), of_classes))
         if module and (name := _names_in_module(module, of_classes=of_classes).get(sentinel)):
             return module, name
     name = _names_in_script().get(sentinel)
@@ -133,24 +149,24 @@ def _location_of(sentinel: object) -> tuple[str, str]:
 def _search_modules() -> None:
     modules = list(sys.modules)
     for module, of_classes in itertools.product(modules, (False, True)):
-        if module not in PROCESS.searched_for_sentinels and module.encode() not in unimportable():
+        if module not in _known.searched and module.encode() not in unimportable():
             for sentinel in _names_in_module(module, of_classes=of_classes):
-                PROCESS.sentinel_modules.setdefault((id(sentinel), of_classes), module)
-    PROCESS.searched_for_sentinels.update(modules)
-    PROCESS.sentinel_module_count = len(modules)
+                _known.modules.setdefault((id(sentinel), of_classes), module)
+    _known.searched.update(modules)
+    _known.module_count = len(modules)
 
 
 def _prune() -> None:
     """Remove the sentinels that only the table refers to. An `object()` does not support weak references."""
-    table, unused = PROCESS.sentinels, [object()]
+    table, unused = _known.by_key, [object()]
     for key in list(table):
         if sys.getrefcount(table[key]) == sys.getrefcount(unused[0]):
-            del PROCESS.sentinel_keys[id(table[key])], table[key]
-    PROCESS.sentinels_in_use = len(table)
+            del _known.keys[id(table[key])], table[key]
+    _known.in_use = len(table)
 
 
 def _reset_lock() -> None:
-    PROCESS.sentinels_lock = threading.RLock()
+    _known.lock = threading.RLock()
 
 
 os.register_at_fork(after_in_child=_reset_lock)

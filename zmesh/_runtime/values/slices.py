@@ -11,7 +11,7 @@ from typing import Any
 
 from zmesh._base.pickling import DispatchTable
 from zmesh._runtime.values import arrays, tensors
-from zmesh._runtime.values.state import PROCESS, THREAD
+from zmesh._runtime.values.state import THREAD
 
 # A slice is copied before pickling if its underlying buffers are larger than SLACK times the size of its elements, plus
 # SLACK_BYTES.
@@ -19,14 +19,25 @@ SLACK = 1.25
 SLACK_BYTES = 1024  # unused buffer bytes that are always tolerated
 
 
+class _FoundReducers:
+    """The reducers for the libraries that were imported when `sys.modules` had `module_count` entries."""
+
+    def __init__(self) -> None:
+        self.module_count = 0
+        self.reducers: DispatchTable = {}
+
+
+_found = _FoundReducers()
+
+
 def reducers() -> DispatchTable:
     """Return pickle reducers for the arrays of NumPy, Arrow and torch, if those libraries have been imported."""
     module_count = len(sys.modules)
-    if module_count != PROCESS.slice_module_count:
-        PROCESS.slice_reducers = PROCESS.slice_reducers | _find_reducers()
+    if module_count != _found.module_count:
+        _found.reducers = _found.reducers | _find_reducers()
         # Update the count last, so that another thread cannot skip the scan and see an incomplete table.
-        PROCESS.slice_module_count = module_count
-    return PROCESS.slice_reducers
+        _found.module_count = module_count
+    return _found.reducers
 
 
 def _find_reducers() -> DispatchTable:

@@ -20,7 +20,6 @@ from zmesh._base import pickling
 from zmesh._base.generators import is_global_generator
 from zmesh._runtime.values import main_module, reducers
 from zmesh._runtime.values.scanning import scan
-from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import SerializationError
 
 CHEAP_S = 0.00025  # a function's cheapest variables are compared before every call, for up to this long in all
@@ -54,6 +53,16 @@ _SCALARS = frozenset((bool, int, float, complex, str, bytes, range, object, type
 _HANDLE_MODULES = ("zmesh.actor", "zmesh.dag", "zmesh.remote_function")
 # Instances of classes from these modules are compared by identity. A logger is mutable, but only its name is pickled.
 _IMMUTABLE_MODULES = ("pyarrow.lib", "typing", "re", "logging")
+
+
+class _Calls:
+    """The calls of the current session."""
+
+    def __init__(self) -> None:
+        self.next_number: Callable[[], int] = int  # returns the sequence number of the next one
+
+
+_calls = _Calls()
 
 
 def is_constant(value: Any) -> bool:
@@ -94,7 +103,7 @@ class Postponement:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.first = PROCESS.next_call()
+        self.first = _calls.next_number()
         self.last: int | None = None
         self._is_reported = False
 
@@ -146,7 +155,7 @@ _budget = _Budget()
 
 def begin_session(numbers: Callable[[], int]) -> None:
     """Forget the calls of an earlier session."""
-    PROCESS.next_call = numbers
+    _calls.next_number = numbers
     for snapshot in filter(None, list(postponed.values())):
         snapshot.forget_calls()
     postponed.clear()
@@ -250,7 +259,7 @@ class Snapshot:
         if seq is not None and seq < first:
             return
         postponed.pop(self, None)
-        self._is_due, self._first_unread = True, PROCESS.next_call()
+        self._is_due, self._first_unread = True, _calls.next_number()
         if period is not None:
             self._end(period)
 
@@ -266,7 +275,7 @@ class Snapshot:
                 postponed.pop(period, None)
             return False
         self._has_changed = self.is_volatile = True
-        period.last, self.missed = PROCESS.next_call(), period
+        period.last, self.missed = _calls.next_number(), period
         postponed[period] = None
         return True
 

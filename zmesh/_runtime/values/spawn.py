@@ -9,14 +9,13 @@ import types
 from typing import Any
 
 from zmesh._runtime.values import by_value, main_module
-from zmesh._runtime.values.state import PROCESS
 
 
 def install_main() -> None:
     """Give this process an empty `__main__`, which `main_module.define` fills."""
     main = types.ModuleType("__main__")
     main.__spec__ = _Spec("__main__", None)
-    PROCESS.main = sys.modules["__main__"] = main
+    main_module.MAIN.module = sys.modules["__main__"] = main
 
 
 class _Spec(importlib.machinery.ModuleSpec):

@@ -12,12 +12,12 @@ from typing import Any
 import msgpack
 
 import zmesh.exceptions
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.escaping import escape_unprintable
 from zmesh._base.shortening import PART_BYTES_MAX
 from zmesh._base.tracebacks import without_notes
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import Shortened, arguments, attributes_of, bare, clip, restore, text_of
-from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import MeshError, RemoteTraceback, TaskError
 
 ERROR_TEXT_BYTES_MAX = 64 * 1024
@@ -28,6 +28,9 @@ ERROR_CLASSES_MAX = 1024
 _FRAME = r'(?m)^([ |]*)File "(.+)", line (\d+), in .*\n(?!\1  )'
 
 ZMESH_DIRECTORY = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) + os.sep
+
+# The generated `TaskError(cls)` subclass of each exception class.
+_error_classes: BoundedDict[type[BaseException], type[TaskError]] = BoundedDict(ERROR_CLASSES_MAX)
 
 
 def pack_error(error: BaseException, function: str, pid: int) -> bytes:
@@ -148,7 +151,7 @@ class _Combined(TaskError):
 
 
 def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
-    combined = PROCESS.error_classes.get(cls)
+    combined = _error_classes.get(cls)
     if combined is None:
         name = f"TaskError({cls.__name__})"
         body = {
@@ -161,9 +164,7 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
             "__reduce_ex__": _reduce_task_error,
         }
         combined = types.new_class(name, (_Combined, cls), {}, lambda namespace: namespace.update(body))
-        if len(PROCESS.error_classes) >= ERROR_CLASSES_MAX:
-            PROCESS.error_classes.clear()
-        PROCESS.error_classes[cls] = combined
+        _error_classes[cls] = combined
     return combined
 
 

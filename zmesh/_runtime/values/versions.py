@@ -19,13 +19,15 @@ from zmesh._core.objects.variables import Fingerprint, Variable, Version
 from zmesh._runtime.values import importability, reducers
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.scanning import scan
-from zmesh._runtime.values.state import PROCESS, THREAD, Table, VariableKey
+from zmesh._runtime.values.state import CLASSES, TASK, THREAD, Table, VariableKey
 
 LARGE_BYTES = 64 << 10
 UNDEFINED = object()  # the value of a variable that does not exist
 _TABLE = "__zmesh_variables__"  # the key of a table in the globals that a pickle has created
 _AUTHOR = os.urandom(8).hex()  # with a pid, it identifies a process
 _ABSENT = Fingerprint()
+
+_module_tables: dict[str, Table] = {}  # of real modules
 
 
 class Scope(NamedTuple):
@@ -117,24 +119,24 @@ def _has_copied_globals(function: types.FunctionType) -> bool:
 def table_of(namespace: dict[str, Any]) -> Table:
     """Return the table of some globals. Those of a real module are kept outside it."""
     is_real = _TABLE not in namespace and _is_of_module(namespace)
-    tables, key = (PROCESS.module_tables, namespace["__name__"]) if is_real else (namespace, _TABLE)
+    tables, key = (_module_tables, namespace["__name__"]) if is_real else (namespace, _TABLE)
     table: Table = tables.setdefault(key, Table())
     return table
 
 
 def author() -> str:
     """Return the name of this process in a `Version`. It changes when a worker becomes an actor."""
-    return f"{_AUTHOR} {os.getpid()} {PROCESS.running is None:d}"
+    return f"{_AUTHOR} {os.getpid()} {TASK.definitions is None:d}"
 
 
 def refresh(table: Table, name: str, fingerprint: Fingerprint) -> Variable:
     """Advance the version of a variable if its fingerprint has changed, and return the variable."""
     variable: Variable = table.get(name) or Variable()
     if fingerprint != variable.fingerprint:
-        PROCESS.variable_changes += 1
-        depth = PROCESS.depth or int(table.is_received)  # only one driver is the script of a class
+        CLASSES.variable_changes += 1
+        depth = TASK.depth or int(table.is_received)  # only one driver is the script of a class
         is_mutation = fingerprint.identity == variable.fingerprint.identity
-        version = variable.version.advanced(depth, author(), PROCESS.variable_changes, is_mutation)
+        version = variable.version.advanced(depth, author(), CLASSES.variable_changes, is_mutation)
         variable = table[name] = Variable(version, variable.received, fingerprint)
     return variable
 
@@ -166,7 +168,7 @@ def _walk(
 
 def scopes_of(classes: Attributes, tables: Mapping[type[Any], Table]) -> list[Scope]:
     """Return the scopes of received classes, followed by each dict of globals that they reach."""
-    scopes = [Scope(PROCESS.by_value_classes[cls], cls, values, tables[cls]) for cls, values in classes.items()]
+    scopes = [Scope(CLASSES.identities[cls], cls, values, tables[cls]) for cls, values in classes.items()]
     for _ in _walk(scopes, {}, only_code=True):
         pass
     return list({id(s.table): s._replace(values=s.target) if type(s.target) is dict else s for s in scopes}.values())
@@ -175,12 +177,12 @@ def scopes_of(classes: Attributes, tables: Mapping[type[Any], Table]) -> list[Sc
 def describe(classes: Attributes, pickled: Container[types.FunctionType], sent: list[tuple[Any, Any, Any]]) -> Manifest:
     """Return the current versions for classes and functions that were just pickled. Add their entries to `sent`."""
     scopes, manifest = [], Manifest()
-    known = {cls for cls in classes if PROCESS.class_tables.get(cls)}  # any new attribute of these is a change
+    known = {cls for cls in classes if CLASSES.tables.get(cls)}  # any new attribute of these is a change
     for cls, attributes in classes.items():
-        table = PROCESS.class_tables.setdefault(cls, Table())
+        table = CLASSES.tables.setdefault(cls, Table())
         deleted = {name: UNDEFINED for name in list(table) if name not in vars(cls)}
-        scopes.append(Scope(PROCESS.by_value_classes[cls], cls, deleted | dict(attributes), table))
-        sent.append((PROCESS.class_tables, cls, table))
+        scopes.append(Scope(CLASSES.identities[cls], cls, deleted | dict(attributes), table))
+        sent.append((CLASSES.tables, cls, table))
     for scope, name, fingerprint in _walk(scopes, None, pickled):
         is_global = type(scope.target) is dict
         if name not in scope.table and (is_global or scope.target not in known):
@@ -198,7 +200,7 @@ def track(classes: Attributes, manifest: Manifest, default: tuple[Any, ...] = ()
     """Return tables for classes that were just unpickled, so that later changes to their variables are noticed."""
     scopes, tables = [], {cls: Table() for cls in classes}
     for cls, attributes in classes.items():
-        identity = PROCESS.by_value_classes[cls]
+        identity = CLASSES.identities[cls]
         deleted = {name: UNDEFINED for scope, name in manifest if scope == identity}
         scopes.append(Scope(identity, cls, deleted | dict(attributes), tables[cls]))
         tables[cls].has_assignments = any(Version(*version).author for version, _ in manifest.values())

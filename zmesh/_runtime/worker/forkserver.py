@@ -27,6 +27,7 @@ import msgpack
 
 from zmesh import _system
 from zmesh._base import dataclass as lazy_dataclass
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.processes import fork
 from zmesh._runtime.values import importability
@@ -269,7 +270,8 @@ class _Server:
         self._prepare = prepare
         self._branches: dict[int, None] = {}  # the pids of child forkservers that have not been reaped yet
         self._workers: dict[int, PeerID] = {}  # the IDs of workers that have not been reaped yet, by pid
-        self._exited: dict[int, None] = {}  # the pids of recently exited workers, oldest first
+        # The pids of recently exited workers, oldest first.
+        self._exited: BoundedDict[int, None] = BoundedDict(_EXITED_MAX)
         self._pid = os.getpid()
         self._stop = False
         signal.signal(signal.SIGTERM, self._on_term)
@@ -461,8 +463,6 @@ class _Server:
                 with contextlib.suppress(OSError):
                     os.killpg(pid, signal.SIGKILL)
                 self._exited[pid] = None
-                if len(self._exited) > _EXITED_MAX:
-                    del self._exited[next(iter(self._exited))]
             cpu_s = None
             if status is None:
                 _, status, usage = os.wait4(pid, 0)

@@ -69,7 +69,7 @@ from zmesh._runtime.values import (
 from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.values.snapshots import check_result, postponed
 from zmesh._runtime.values.spawn import install_main
-from zmesh._runtime.values.state import PROCESS
+from zmesh._runtime.values.state import TASK
 from zmesh._runtime.worker import exit_handlers, host_errors
 from zmesh._runtime.worker.actor import ActorProcess
 from zmesh._runtime.worker.environments import Environment
@@ -363,7 +363,7 @@ class Worker:
         try:
             if shared.must_begin:
                 shared.begin_task()
-            if PROCESS.undo:
+            if TASK.undo:
                 definitions.undo()
             if spec is not self._entered_spec or self._changes.expired:
                 self._enter_environment(spec)  # do this first: unpickling the function may import runtime_env modules
@@ -375,9 +375,9 @@ class Worker:
             plan = spec.options.get("actor")
             if plan is not None:
                 definitions.forget_tasks()
-            PROCESS.is_loading_call = True
+            TASK.is_loading_call = True
             args, kwargs = self._arguments.read(running, loaded.refs)
-            PROCESS.is_loading_call = False
+            TASK.is_loading_call = False
         except ArgumentLost as lost:
             # Report the lost argument to the task's owner, which may find another copy or reconstruct the object. This
             # does not use up one of the task's retries.
@@ -841,5 +841,5 @@ def _from_async(values: Any) -> Iterator[Any]:
 def make_worker(node: PeerID, run_dir: RunDir) -> Worker:
     """Construct the Worker that all workers of a node inherit. Called once, in the forkserver."""
     install_main()
-    wrapped_functions.wrap()
+    wrapped_functions.wrap(wrapped_functions.IN_WORKER)
     return Worker(node, run_dir, ClientSockets(node, run_dir.socket_of))

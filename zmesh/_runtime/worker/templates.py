@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from time import monotonic
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core import effects as fx
 from zmesh._core.timers import Timers
@@ -102,7 +103,7 @@ class Templates:
         self._read = read
         self._branches: dict[int, Branch] = {}  # child forkservers, by socket descriptor
         # (job, CPUs, environment) of failed child forkservers, oldest first.
-        self._failed: dict[tuple[PeerID, int, str], None] = {}
+        self._failed: BoundedDict[tuple[PeerID, int, str], None] = BoundedDict(FAILED_MAX)
 
     def prepare_for_all(self, modules: Sequence[str]) -> None:
         """Preload modules in a shared child forkserver. Any job that uses this node's packages can use that child."""
@@ -247,8 +248,6 @@ class Templates:
         branch.forks.drop()
         if not branch.prepared:
             self._failed[branch.job, branch.cpus, branch.environment] = None
-            if len(self._failed) > FAILED_MAX:
-                del self._failed[next(iter(self._failed))]
         for fork in branch.waiting.values():
             fork(self._root)
         if branch.parent is not None:

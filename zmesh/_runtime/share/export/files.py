@@ -7,6 +7,7 @@ import os
 import stat
 import time
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.share.export.tree import Tree
 from zmesh._runtime.share.export.versions import Versions
@@ -69,7 +70,8 @@ class Files:
         self._locked: dict[int, _Locked] = {}
         # A host looks a file up and then opens it. If it was replaced in between, the kernel tries only once more. So
         # for a while, lookups of that path open the file in advance.
-        self._contended: dict[bytes, set[int]] = {}  # the flags of the failed attempts, by path
+        # The flags of the failed attempts, by path.
+        self._contended: BoundedDict[bytes, set[int]] = BoundedDict(PINNED_MAX)
         self._pinned: list[File] = []
         self._contended_until_s = 0.0
 
@@ -93,8 +95,6 @@ class Files:
             self.close(file)
         self._contended.setdefault(path, set()).add(flags)
         self._contended_until_s = time.monotonic() + PINNED_S
-        if len(self._contended) > PINNED_MAX:
-            del self._contended[next(iter(self._contended))]
         raise error_of(errno.ESTALE)
 
     def _is_named(self, file: File) -> bool:

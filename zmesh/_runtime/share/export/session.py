@@ -9,6 +9,7 @@ import stat
 import time
 from collections.abc import Generator
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._runtime.share import protocol
 from zmesh._runtime.share.export import patches
 from zmesh._runtime.share.export.files import File, Files
@@ -36,7 +37,7 @@ class Session:
         self._files = files
         self._open: dict[int, File] = {}
         self._listings: dict[int, Generator[Entry]] = {}
-        self._ended: dict[int, int] = {}  # the error number that has ended each sequence
+        self._ended: BoundedDict[int, int] = BoundedDict(ENDED_MAX)  # the error number that has ended each sequence
 
     def check_sequence(self, sequence: int) -> None:
         """Refuse a change that follows a failed write."""
@@ -46,8 +47,6 @@ class Session:
     def end_sequence(self, sequence: int, error: OSError) -> None:
         """Handle a failed write."""
         self._ended[sequence] = error.errno or errno.EIO
-        if len(self._ended) > ENDED_MAX:
-            del self._ended[next(iter(self._ended))]
 
     def being_written(self) -> list[bytes]:
         """Return the paths of the open files that the host has changed."""

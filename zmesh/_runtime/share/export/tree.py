@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from time import monotonic
 from typing import NamedTuple
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.export import outside
@@ -58,7 +59,7 @@ class Tree:
             with contextlib.suppress(OSError):
                 self.identities.mask_of(os.stat(root).st_dev)
         # The targets of the latest links that leave, and whether a task had created one before any was read.
-        self._is_own_target: dict[bytes, bool] = {}
+        self._is_own_target: BoundedDict[bytes, bool] = BoundedDict(TARGETS_MAX)
         self._withheld = {os.fsencode(os.path.realpath(path)): "it holds the keys of zmesh" for path in secrets}
         for path in share.installed:
             self._withheld[os.fsencode(path)] = "each host uses its own installed packages"
@@ -272,8 +273,6 @@ class Tree:
     def _note_target(self, target: bytes, *, is_own: bool) -> bool:
         """A copy of one of the program's links is not the task's own."""
         is_own = self._is_own_target.setdefault(target, is_own)
-        if len(self._is_own_target) > TARGETS_MAX:
-            del self._is_own_target[next(iter(self._is_own_target))]
         return is_own
 
     def link_target(self, path: bytes, target: bytes) -> Link:

@@ -7,6 +7,7 @@ where every change shows in those. Elsewhere it has none, and a host asks for th
 import contextlib
 import os
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._runtime.share import sealing
 from zmesh._runtime.share.protocol import BLOCK_BYTES, HASHED_BYTES_MAX, Attributes
 from zmesh._system import exports
@@ -26,7 +27,8 @@ class Versions:
 
     def __init__(self, directory: str) -> None:
         self._secret = _load_secret(directory)
-        self._tracked: dict[bytes, None] = {}  # the latest versions that a write through a mapping would end
+        # The latest versions that a write through a mapping would end.
+        self._tracked: BoundedDict[bytes, None] = BoundedDict(TRACKED_MAX)
 
     def key_of(self, data: bytes | memoryview) -> bytes:
         """Return the key of a block."""
@@ -48,8 +50,6 @@ class Versions:
         if not is_exact(fd, path, attributes, checked_ns):
             return b""
         self._tracked[version] = None
-        if len(self._tracked) > TRACKED_MAX:
-            del self._tracked[next(iter(self._tracked))]
         return version
 
 

@@ -1,10 +1,10 @@
 """Obtains blocks of files: from memory, from this host's cache, from another host, or from the export."""
 
 import contextlib
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._runtime.share import protocol, sealing
 from zmesh._runtime.share.mount.calls import Calls, Future, start
 from zmesh._runtime.share.mount.host import Cache
@@ -39,11 +39,12 @@ class Blocks:
         self._calls = calls
         self._cache = cache
         self._send = send
-        self._recent: OrderedDict[tuple[Contents, int], Future] = OrderedDict()  # by (contents, index)
+        self._recent: BoundedDict[tuple[Contents, int], Future] = BoundedDict(IN_MEMORY_MAX)  # by (contents, index)
         self._fetching = 0
         self._unstored: dict[bytes, Block] = {}  # small blocks, by name
         self._expected: dict[bytes, _Expected] = {}  # the blocks that other hosts will send, by name
-        self._early: OrderedDict[bytes, bytes | None] = OrderedDict()  # those that came before the export's reply
+        # Those that came before the export's reply.
+        self._early: BoundedDict[bytes, bytes | None] = BoundedDict(IN_MEMORY_MAX)
         self._heard_s: dict[bytes, float] = {}
 
     def has(self, contents: Contents, index: int) -> bool:
@@ -78,8 +79,6 @@ class Blocks:
 
         fetched.then(verify)
         self._recent[contents, index] = fetched
-        if len(self._recent) > IN_MEMORY_MAX:
-            self._recent.popitem(last=False)
 
     def fetch(self, handle: int, index: int) -> Future:
         """Request a block."""
@@ -172,8 +171,6 @@ class Blocks:
             self._expected.pop(name).data.resolve(data)
         else:
             self._early[name] = data
-            if len(self._early) > IN_MEMORY_MAX:
-                self._early.popitem(last=False)
 
     def on_forward(self, name: bytes, node: bytes) -> None:
         """Send a block to another host. If it is still on its way here, the hosts form a chain."""
