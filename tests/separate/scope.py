@@ -89,7 +89,6 @@ ONE_HOST = {
         "tests/serve/test_http.py::test_replicas_and_task_workers_are_forked",
         "tests/serve/test_options.py::test_a_replicas_placement_group",  # it kills only this host's controller
         "tests/serve/test_options.py::test_rolling_update_percentage",  # which applies to each host
-        "tests/serve/test_redeploying.py::test_reconfigure_calls_its_own_deployment[-2]",  # by this host's loopback URL
         "tests/serve/test_options.py::test_ranks_have_no_gaps",  # it takes the local ranks for the global ones
         "tests/serve/test_options.py::test_no_host_has_more_replicas_than_it_may",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
@@ -182,7 +181,7 @@ WITHOUT_MESH = {
     "jobs": "detached_table job_table",
     "memo": "digests folder release_stability store_races",
     "rl": "config learners",
-    "serve": "app_state autoscaling batching decorators forwarding hedging limits own_requests route_table schema",
+    "serve": "app_state autoscaling batching decorators forwarding hedging limits route_table schema",
     "train": "rendezvous worker_group",
     "tune": "slots spaces study",
 }

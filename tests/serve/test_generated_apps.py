@@ -72,7 +72,7 @@ def deploy(hosts, folder, script):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_app_responds_as_under_uvicorn(hosts, tmp_path, seed):
     in_module, form, target = [*WAYS.values()][seed % len(WAYS)]
-    app = generate(seed, may_lock=in_module and not target.startswith(("setattr", "Block")))
+    app = generate(seed, may_lock=in_module)
     source = app.sources[form]
     if in_module:
         (tmp_path / f"shop{seed}.py").write_text(source)

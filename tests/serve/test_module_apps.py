@@ -82,34 +82,7 @@ def test_an_unchanged_app_is_imported_rather_than_copied(served, caplog, more, h
     assert not caplog.text
 
 
-@pytest.mark.parametrize("change", [*GUARDS, "state", "route", "attribute"])
-def test_the_copy_of_a_changed_app_replaces_the_variables_of_its_module(served, caplog, change):
-    app, shop = served(SOURCE, (GUARDS | VALUES)[change])
-    assert app is shop.app
-    assert any(depends.dependency is shop.keys for depends in app.routes[4].dependencies)
-    assert app.state.limit == (2 if change == "state" else 1)
-    assert not caplog.text
-
-
-@pytest.mark.parametrize(
-    ("more", "options"),
-    [
-        ("", {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}}),
-        ("import os\napp.state.host = os.urandom(8)", {}),
-        ("import os\nkeys.valid.add(os.urandom(8))", {}),
-        ("import os\nINFO = {}\nINFO['host'] = os.urandom(8)\napp.state.info = INFO", {}),
-        ("import os\nINFO = []\ndef load():\n    INFO.append(os.urandom(8))\nload()\napp.state.info = INFO", {}),
-        ("services = {'keys': keys}", {}),
-        ("class Service:\n    valid = keys.valid", {}),
-        ("def check(keys=keys):\n    pass", {}),
-    ],
-)
-def test_a_copy_is_refused_if_replacing_the_variables_could_be_wrong(served, more, options):
-    with pytest.raises(ConfigError, match="which then lacks the middleware"):
-        served(SOURCE + more, GUARDS["middleware"], **options)
-
-
-@pytest.mark.parametrize("more", [LOCK, CLASS])
+@pytest.mark.parametrize("more", ["", LOCK, CLASS])
 @pytest.mark.parametrize("change", [*GUARDS, *VALUES])
 @pytest.mark.parametrize("options", [{}, {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}}])
 def test_a_change_that_replicas_would_lack_is_an_error(served, more, change, options):
@@ -130,10 +103,15 @@ def test_an_import_may_compute_another_state(served, caplog, more):
     assert not caplog.text
 
 
-def test_an_app_that_the_driver_has_wrapped_replaces_that_of_its_module(served, caplog):
-    wrapper, shop = served(SOURCE, target=lambda shop: shop.GZipMiddleware(shop.app))
-    assert wrapper.app is shop.app
-    assert not caplog.text
+def test_an_app_that_the_driver_has_wrapped_is_copied_unless_the_module_uses_its_parts(served):
+    def wrapped(shop):
+        return shop.GZipMiddleware(shop.app)
+
+    wrapper, shop = served(SOURCE.replace("keys.valid.clear()", "pass"), target=wrapped)
+    assert wrapper.app is not shop.app
+    del sys.modules["module_shop"]
+    with pytest.raises(ConfigError, match=r"would not see what functions change in module_shop\.keys"):
+        served(SOURCE, target=wrapped)
 
 
 @pytest.mark.parametrize("where", ["override", "attribute", "closure"])

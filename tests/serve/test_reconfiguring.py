@@ -2,10 +2,8 @@
 
 import asyncio
 import threading
-import types
 import weakref
 
-import numpy as np
 import pytest
 
 from zmesh.serve._server import reconfiguring
@@ -13,13 +11,11 @@ from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.user_callable import UserCallable
 from zmesh.serve.exceptions import BackPressureError
 
-SETTINGS = {"a": 0}
-
 
 class Base:
     def __init__(self):
         self.a = self.b = self.calls = 0
-        self.table, self.array, self.nested = {"a": 0}, np.zeros(1), types.SimpleNamespace(items=[0])
+        self.table = {"a": 0}
         self.entered, self.gate = threading.Event(), threading.Event()
 
     def _wait(self):
@@ -32,7 +28,7 @@ class Base:
 
     @property
     def _first(self):
-        return max(self.a, self.table["a"], self.array[0], self.nested.items[0], SETTINGS["a"])
+        return max(self.a, self.table["a"])
 
     async def __call__(self):
         self.calls += 1
@@ -46,54 +42,30 @@ class AssignsLast(Base):
         self.a = self.b = await self._load(value)
 
 
-class StoresTheConfigFirst(Base):
+class ReadsTheModel(Base):
     async def reconfigure(self, value):
-        self.config = value
-        self.a = self.b = await self._load(self.config)
+        self.a = self.b = await self._load(value + self.table["a"])
 
 
 class LoadsInAThread(Base):
-    _load = None  # a helper that `reconfigure` does not call would count as a handler
-
     async def reconfigure(self, value):
         await asyncio.to_thread(self._wait)
         await asyncio.sleep(0)
         self.a = self.b = value
 
 
-def in_two_parts(change):
-    class TwoParts(Base):
-        async def reconfigure(self, value):
-            await asyncio.sleep(0.02)
-            change(self, value)
-            self.b = await self._load(value)
-
-    return TwoParts
-
-
-class AssignsInAThread(Base):
-    def _apply(self, value):
+class AssignsTwice(Base):
+    async def reconfigure(self, value):
+        await asyncio.sleep(0.02)
         self.a = value
-        self._wait()
-        self.b = value
-
-    async def reconfigure(self, value):
-        await asyncio.to_thread(self._apply, value)
+        self.b = await self._load(value)
 
 
-class MutatesInAThread(Base):
-    def _fill(self, array, value):
-        array[0] = value
-        self._wait()
-
-    async def reconfigure(self, value):
-        await asyncio.to_thread(self._fill, self.array, value)
-        self.b = value
-
-
-class Synchronous(AssignsInAThread):
+class Synchronous(Base):
     def reconfigure(self, value):
-        self._apply(value)
+        self.table["a"] = value
+        self._wait()
+        self.b = value
 
 
 class Server:
@@ -115,10 +87,9 @@ class Server:
 @pytest.fixture(autouse=True)
 def _warn_of_any_pause(monkeypatch):
     monkeypatch.setattr(reconfiguring, "SLOW_PAUSE_S", 0)
-    monkeypatch.setitem(SETTINGS, "a", 0)
 
 
-@pytest.mark.parametrize("cls", [AssignsLast, StoresTheConfigFirst, LoadsInAThread])
+@pytest.mark.parametrize("cls", [AssignsLast, ReadsTheModel, LoadsInAThread])
 def test_the_old_model_serves_while_the_new_one_loads(cls, caplog):
     async def main():
         server = Server(cls)
@@ -137,19 +108,7 @@ def test_the_old_model_serves_while_the_new_one_loads(cls, caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize(
-    "cls",
-    [
-        in_two_parts(lambda self, value: setattr(self, "a", value)),
-        in_two_parts(lambda self, value: self.table.update(a=value)),
-        in_two_parts(lambda self, value: self.array.fill(value)),
-        in_two_parts(lambda self, value: self.nested.items.insert(0, value)),
-        in_two_parts(lambda self, value: SETTINGS.update(a=value)),
-        AssignsInAThread,
-        MutatesInAThread,
-        Synchronous,
-    ],
-)
+@pytest.mark.parametrize("cls", [AssignsTwice, Synchronous])
 @pytest.mark.expects_warnings("serve.paused_requests")
 def test_requests_wait_while_a_config_is_half_applied(cls, caplog):
     async def main():
@@ -170,7 +129,7 @@ def test_requests_wait_while_a_config_is_half_applied(cls, caplog):
 @pytest.mark.expects_warnings("serve.long_requests", "serve.rejected_requests")
 def test_a_long_pause_rejects_requests_and_an_endless_request_is_not_awaited(caplog):
     async def main():
-        server = Server(AssignsInAThread)
+        server = Server(Synchronous)
         assert server.limiter.try_acquire()
         update = server.reconfigure(wait_s=0.01, limit_s=0.05)
         await server.loading()

@@ -24,7 +24,7 @@ from tests.serve.updated_apps import (
     RejectsLater,
     Stalls,
     WarmsUp,
-    WarmsUpTogether,
+    WarmsUpByHttp,
 )
 from tests.until import until
 from zmesh import serve
@@ -205,22 +205,17 @@ def test_an_endless_request_does_not_prevent_reconfiguring():
     stream.cancel()
 
 
-@pytest.mark.parametrize(("route", "replicas"), [("handle", 1), ("handle", 2), ("stream", 1), ("", 1), ("", 2)])
+@pytest.mark.parametrize(("route", "replicas"), [("handle", 1), ("handle", 2), ("stream", 1)])
 def test_reconfigure_calls_its_own_deployment(route, replicas):
     deployment = WarmsUp.options(num_replicas=replicas)
     serve.run(deployment.bind())
-    handle = serve.run(deployment.options(user_config=route or serve.address()).bind())
+    handle = serve.run(deployment.options(user_config=route).bind())
     assert handle.last_reply.remote().result() == "warm"
 
 
-@pytest.mark.parametrize("shares_the_port", [False, True])
-def test_paused_replicas_that_accept_each_others_requests_do_not_deadlock(shares_the_port):
-    if shares_the_port:  # the replicas of another application accept some requests first, and transfer them
-        serve.run(WarmsUpTogether.bind(), name="other", route_prefix="/other")
-    serve.run(WarmsUpTogether.bind())
-    for number in range(20):
-        handle = serve.run(WarmsUpTogether.options(user_config={"number": number}).bind())
-        assert handle.remote().result() == number
+def test_an_async_reconfigure_sends_http_requests_to_its_own_deployment():
+    serve.run(WarmsUpByHttp.bind())
+    assert serve.run(WarmsUpByHttp.options(user_config=serve.address()).bind()).remote().result() == "cold, then warm"
 
 
 @pytest.mark.parametrize("outcome", ["working", "broken"])

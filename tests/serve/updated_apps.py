@@ -4,7 +4,6 @@ import asyncio
 import importlib
 import os
 import pathlib
-import socket
 import sys
 import time
 from urllib.request import urlopen
@@ -77,14 +76,8 @@ class WarmsUp:
         handle = serve.get_deployment_handle("WarmsUp", "default")
         if route == "handle":
             self.reply = handle.remote().result(timeout_s=30)
-        elif route == "stream":
-            [self.reply] = handle.options(stream=True).stream.remote()
         else:
-            with socket.socket() as unrelated:
-                socket.setdefaulttimeout(60)
-                with urlopen(route) as response:
-                    self.reply = response.read().decode()
-                assert os.get_blocking(unrelated.fileno())
+            [self.reply] = handle.options(stream=True).stream.remote()
 
     def __call__(self):
         return "warm"
@@ -96,15 +89,16 @@ class WarmsUp:
         return self.reply
 
 
-@serve.deployment(graceful_shutdown_wait_loop_s=0.1, rolling_update_percentage=1.0, num_replicas=3)
-class WarmsUpTogether:
-    def reconfigure(self, config):
-        self.number = config["number"]
-        time.sleep(0.1)  # until all replicas are paused
-        urlopen(serve.address(), timeout=30).close()
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1)
+class WarmsUpByHttp:
+    state = "cold"
+
+    async def reconfigure(self, url):
+        with await asyncio.to_thread(urlopen, url, timeout=60) as response:
+            self.state = f"{response.read().decode()}, then warm"
 
     def __call__(self):
-        return getattr(self, "number", None)
+        return self.state
 
 
 @serve.deployment(graceful_shutdown_wait_loop_s=0.1, max_constructor_retry_count=1, user_config={"a": 1})
@@ -117,7 +111,7 @@ class Gated:
             time.sleep(0.01)
         assert not (folder / "broken").exists()
 
-    def reconfigure(self, config):
+    async def reconfigure(self, config):
         if "invalid" in config:
             raise ZeroDivisionError
         self.a = config["a"]

@@ -19,7 +19,7 @@ class ConcurrencyLimiter:
     Attributes:
         slots: The configured number of slots, which a pause does not change.
         free: The number of free slots. It is negative while requests are queued.
-        earlier: While `watch` is in effect, the number of running requests that started before it was called.
+        earlier: The number of running requests that started before `count_earlier` was called.
     """
 
     def __init__(self, slots: int) -> None:
@@ -27,8 +27,8 @@ class ConcurrencyLimiter:
         self._callbacks: list[Callable[[], None]] = []
         self._notify_threshold = -1.0
         self.earlier = 0
-        self._before_start: Callable[[], None] | None = None
-        self._recent_tasks: set[object] = set()  # tasks of the running requests that started after `watch`
+        self._is_counting = False
+        self._recent_tasks: set[object] = set()  # tasks of the running requests that started after `count_earlier`
         self._limit = self.slots = slots  # the limit is 0 during a pause
         self._running = 0
         self._is_closed = False
@@ -61,12 +61,10 @@ class ConcurrencyLimiter:
 
     def try_acquire(self) -> bool:
         """Take a slot if one is free, and return whether one was."""
-        if self._before_start is not None:
-            self._before_start()
-            if self.free > 0:
-                self._recent_tasks.add(asyncio.current_task())
         if self.free <= 0:
             return False
+        if self._is_counting:
+            self._recent_tasks.add(asyncio.current_task())
         self.free -= 1
         self._running += 1
         if self.free <= self._notify_threshold:
@@ -83,12 +81,10 @@ class ConcurrencyLimiter:
         """
         if self._is_closed:
             raise RetiredError(_CLOSED)
-        if self._before_start is not None:
-            self._before_start()
         self._add_ongoing(1)
         if self._running < self._limit:
             self._running += 1
-            is_recent = self._before_start is not None
+            is_recent = self._is_counting
         else:
             waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self._waiting[waiter] = evictable
@@ -112,7 +108,7 @@ class ConcurrencyLimiter:
     def release(self) -> None:
         """Release a slot to the next queued request."""
         self._running -= 1
-        if self._before_start is not None:
+        if self._is_counting:
             if (task := asyncio.current_task()) in self._recent_tasks:
                 self._recent_tasks.remove(task)
             else:
@@ -124,23 +120,20 @@ class ConcurrencyLimiter:
             self._notify()
 
     def _admit(self) -> None:
-        if self._before_start is not None:
-            self._before_start()
         while self._waiting and self._running < self._limit:
             waiter = next(iter(self._waiting))
             del self._waiting[waiter]
             if not waiter.done():
                 self._running += 1
-                waiter.set_result(self._before_start is not None)
+                waiter.set_result(self._is_counting)
 
-    def watch(self, check: Callable[[], None] | None) -> None:
-        """Call `check` before each request starts, and count the requests that are already running in `earlier`.
+    def count_earlier(self) -> None:
+        """Count the requests that are running now in `earlier`, until they finish."""
+        self._is_counting, self._recent_tasks, self.earlier = True, set(), self._running
 
-        Args:
-            check: A function that may call `pause` to hold the request back, or None to stop watching.
-        """
-        self._before_start, self._recent_tasks = check, set()
-        self.earlier = 0 if check is None else self._running
+    def stop_counting_earlier(self) -> None:
+        """Undo `count_earlier`."""
+        self._is_counting, self._recent_tasks, self.earlier = False, set(), 0
 
     def pause(self) -> None:
         """Queue all new requests until `resume`."""

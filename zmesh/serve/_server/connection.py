@@ -17,7 +17,6 @@ import httptools
 from zmesh.serve._server.failover import FailoverClient
 from zmesh.serve._server.journal import IDEMPOTENT_METHODS, NOT_RETRYABLE, RESPONSE_END, RETRYABLE, SENT, STATE
 from zmesh.serve._server.journal_entry import JournalEntry
-from zmesh.serve._server.own_requests import local_client_port
 from zmesh.serve._server.request_cycle import RequestCycle, closing_response, log_failure
 from zmesh.serve._server.route_table import RouteTable
 
@@ -520,11 +519,6 @@ class Connection(asyncio.BufferedProtocol):
     def may_move(self) -> bool:
         """Whether the request, which is waiting for a slot here, can be transferred to another replica."""
         return self.journal_entry.is_transferable and not self._moved and not self._detached
-
-    @property
-    def local_client_port(self) -> int | None:
-        """The port of the client, if that is on this host."""
-        return local_client_port(self._base_scope)
 
     @property
     def is_untried(self) -> bool:

@@ -1,8 +1,8 @@
 """Calls the user's `reconfigure` so that requests see no half-applied configuration, and wait as little as possible.
 
-An `async def` runs in steps, from one suspension to the next. Each step runs between requests. Requests continue while
-it is suspended, as when it loads a model, until it has assigned a variable that they use; then they wait for it to
-return. They wait for all of a plain `def`, and of one that could modify their objects in place.
+Requests wait for all of a plain `def`. An `async def` runs in steps, from one suspension to the next, and each step
+runs between requests. They continue while it is suspended, as when it loads a model, until it has assigned an attribute
+of its object. From then on, they wait for it to return.
 """
 
 import asyncio
@@ -15,13 +15,13 @@ from typing import Any
 
 from zmesh._base.log import warn
 from zmesh.serve._server.admission import ConcurrencyLimiter
-from zmesh.serve._server.request_state import RequestState
 from zmesh.serve._server.user_callable import UserCallable
 from zmesh.serve.config import _removes_setting
 
 POLL_INTERVAL_S = 0.005
 SLOW_PAUSE_S = 1.0  # warn if requests wait for `reconfigure` during a longer pause
 
+_SCALARS = (int, float, str)  # a new one often gets the address of the one that was just freed
 _log = logging.getLogger("zmesh.serve")
 
 
@@ -37,9 +37,8 @@ class Reconfigurer:
         self._servable, self._limiter = servable, limiter
         self._lock = asyncio.Lock()
         self.is_inconsistent = self._is_retiring = False
-        self._may_have_changed = False  # the current update may have changed something that requests use
         self._wait_s = 0.0  # remaining time for which new requests may be paused while running ones finish
-        self._hold_reason = ""  # why requests are paused until `reconfigure` returns, or "" if they are not
+        self._hold_reason = ""  # why requests may not run until `reconfigure` returns, or "" if it has changed nothing
         self._held_at = 0.0
 
     async def apply(self, user_config: Any, wait_s: float, limit_s: float, previous: Any = None) -> None:
@@ -54,23 +53,16 @@ class Reconfigurer:
         async with self._lock:
             if self.is_inconsistent:
                 return  # its replacement gets the config
-            self._hold_reason, self._may_have_changed = "", False
+            self._hold_reason = ""
             rejecting = asyncio.create_task(self._limiter.reject_paused(limit_s))
             try:
                 await self._call(user_config, wait_s)
             except Exception:
-                is_undone = not (self._may_have_changed and _removes_setting(user_config, previous))
-                if is_undone and previous is not None:
-                    try:
-                        await self._call(previous, wait_s)
-                    except Exception as error:
-                        _log.error("reconfigure() also failed with the previous user_config: %r", error)
-                        is_undone = not self._may_have_changed
-                self.is_inconsistent = not is_undone
+                self.is_inconsistent = not await self._undo(user_config, previous, wait_s)
                 raise
             finally:
                 rejecting.cancel()
-                self._limiter.watch(None)
+                self._limiter.stop_counting_earlier()
                 self._warn_if_slow()
                 if not self.is_inconsistent:
                     self._limiter.resume()
@@ -83,61 +75,55 @@ class Reconfigurer:
         if self.is_inconsistent:
             self._limiter.close()
 
+    async def _undo(self, rejected: Any, previous: Any, wait_s: float) -> bool:
+        """Apply the previous config again, and return whether nothing of the rejected one can remain."""
+        if _removes_setting(rejected, previous) and self._hold_reason:
+            return False
+        if previous is not None:
+            try:
+                await self._call(previous, wait_s)
+            except Exception as error:
+                _log.error("reconfigure() also failed with the previous user_config: %r", error)
+                return not self._hold_reason
+        return True
+
     async def _call(self, user_config: Any, wait_s: float) -> None:
-        """Call `reconfigure` once. Requests remain paused if it may have changed something that they use."""
+        """Call `reconfigure` once, and leave requests paused."""
         function, is_async = self._servable.function("reconfigure")
-        state = RequestState(self._servable.object)
-        exposed = state.exposed()
         if not self._hold_reason:
             self._wait_s = wait_s
-            if is_async and not exposed:
-                try:
-                    await self._run_in_steps(partial(function, user_config), state)
-                finally:
-                    self._may_have_changed = bool(self._hold_reason)
+            if is_async:
+                await self._run_in_steps(partial(function, user_config))
                 return
             await self._drain()
-            self._hold(f"uses {exposed!r}, which requests use too" if is_async else "is not async")
-        before = state.snapshot()
-        try:
-            await self._servable.call("reconfigure", (user_config,), {})
-        finally:
-            self._may_have_changed |= bool(exposed or state.changed_since(before))
+            self._hold("is not async")
+        await self._servable.call("reconfigure", (user_config,), {})
 
     @types.coroutine
-    def _run_in_steps(self, start: Callable[[], Any], state: RequestState) -> Generator[Any, Any]:
+    def _run_in_steps(self, start: Callable[[], Any]) -> Generator[Any, Any]:
         """Drive the coroutine that `start` returns, and run each of its steps while no request is running."""
-
-        def check_assignments() -> None:
-            """Detect assignments between steps, by a thread or task that `reconfigure` has started."""
-            if not self._hold_reason and (name := state.reassigned()):
-                self._hold(f"changed {name!r} before it had finished")
-
-        self._limiter.watch(check_assignments)
+        self._limiter.count_earlier()
         yield from self._skip_long_requests().__await__()
         coroutine, wait_s = start(), self._wait_s
         error: BaseException | None = None
         while True:
-            if (
-                self._wait_s < wait_s / 2 and not self._hold_reason
-            ):  # keep enough time to wait before the final assignment
+            # Keep enough time to wait before the final assignment.
+            if self._wait_s < wait_s / 2 and not self._hold_reason:
                 self._hold("awaited more often than running requests could finish")
                 self._wait_s = wait_s
             try:
                 yield from self._drain().__await__()
             except asyncio.CancelledError as cancellation:  # pass it on: `reconfigure` may have set a timeout
                 error = cancellation
-            before = None if self._hold_reason else state.snapshot()
+            before = _attributes_of(self._servable.object)
             try:
                 awaited = coroutine.send(None) if error is None else coroutine.throw(error)
             except StopIteration:
                 return
             except Exception:
-                if before is not None and (name := state.changed_since(before) or state.reassigned()):
-                    self._hold(f"changed {name!r} before it failed")
+                self._hold_if_assigned(before)
                 raise
-            if before is not None and (name := state.changed_since(before)):
-                self._hold(f"changed {name!r} before an `await`")
+            self._hold_if_assigned(before)
             if not self._hold_reason:
                 self._limiter.resume()
             try:
@@ -145,6 +131,11 @@ class Reconfigurer:
                 yield awaited
             except BaseException as caught:
                 error = caught
+
+    def _hold_if_assigned(self, before: set[tuple[str, object]]) -> None:
+        assigned = before ^ _attributes_of(self._servable.object)
+        if assigned and not self._hold_reason:
+            self._hold(f"assigned {min(name for name, _ in assigned)!r} before it had finished")
 
     async def _skip_long_requests(self) -> None:
         """Wait for the running requests while admitting new ones. Later steps ignore any that remain, like streams."""
@@ -185,3 +176,9 @@ class Reconfigurer:
                 "serving, load into local variables in an `async def`, and assign them after the last `await`",
                 key=self._hold_reason,
             )
+
+
+def _attributes_of(target: object) -> set[tuple[str, object]]:
+    """Return the name and identity of each attribute, without keeping a model alive that `reconfigure` may free."""
+    attributes = getattr(target, "__dict__", {}).copy()
+    return {(name, repr(value) if type(value) in _SCALARS else id(value)) for name, value in attributes.items()}

@@ -8,7 +8,7 @@ from typing import Any
 from zmesh._base.log import warn
 from zmesh.exceptions import MeshError
 from zmesh.serve._routing.app_table import DeploymentSettings
-from zmesh.serve._server import forwarding, own_requests
+from zmesh.serve._server import forwarding
 from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.connection import Connection
 from zmesh.serve._server.journal import read_capacity
@@ -51,7 +51,6 @@ class RequestQueue:
         self._queue: dict[Connection, None] = {}  # connections whose request waits for a slot
         self._transfer_timer: asyncio.TimerHandle | None = None
         self._offload_task: asyncio.Task[None] | None = None
-        self._published_ports: list[int] = []
         self._websockets = 0  # number of WebSockets that hold a slot
         self._rng = random.Random()  # user code may seed `random` identically in every replica
 
@@ -60,14 +59,7 @@ class RequestQueue:
 
     async def run(self, connection: Connection | None, scope: Any, receive: Any, send: Any) -> None:
         """Run a request once it has a slot, here or on another host."""
-        has_slot = self._limiter.try_acquire()
-        # A request that `reconfigure` sends to its own replica bypasses the pause, which would otherwise deadlock.
-        if not has_slot and self._limiter.is_paused and self._is_own_request(scope):
-            if connection is not None:
-                connection.mark_running(scope["method"])
-            await self._asgi(scope, receive, send)
-            return
-        has_slot = has_slot or await self._wait_for_slot(connection, scope)
+        has_slot = self._limiter.try_acquire() or await self._wait_for_slot(connection, scope)
         try:
             if connection is not None:
                 connection.mark_running(scope["method"])
@@ -80,16 +72,6 @@ class RequestQueue:
         finally:
             if has_slot:
                 self._limiter.release()
-
-    def _is_own_request(self, scope: Any) -> bool:
-        """Return whether this process has sent a request, and tell the other replicas which ones it has sent."""
-        if (port := own_requests.local_client_port(scope)) is None:
-            return False
-        ports = own_requests.ports_connected_to(scope["server"][1])
-        if ports != self._published_ports:
-            own_requests.publish(self._path, ports)
-            self._published_ports = ports
-        return port in ports
 
     async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
         """Run a WebSocket that has a slot."""
@@ -135,12 +117,10 @@ class RequestQueue:
         return True
 
     def _transfer_queued(self) -> None:
-        """Transfer queued requests to local replicas that have free slots or, during a pause, that have sent them."""
+        """Transfer queued requests to local replicas that have free slots."""
         if self._transfer_timer is not None:
             self._transfer_timer.cancel()
             self._transfer_timer = None
-        if self._limiter.is_paused:
-            self._return_to_senders()
         waiting = [connection for connection in self._queue if connection.may_move]
         for path in self._routes.own_sockets():
             if path != self._path and waiting:
@@ -153,16 +133,6 @@ class RequestQueue:
             self._transfer_timer = self._loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
             if self._offload_task is None or self._offload_task.done():
                 self._offload_task = self._loop.create_task(self._offload_to_other_host())
-
-    def _return_to_senders(self) -> None:
-        """Transfer queued requests to the paused replicas that have sent them, even if they have moved before."""
-        by_port = {port: queued for queued in self._queue if queued.is_untried and (port := queued.local_client_port)}
-        for path in self._routes.own_sockets():
-            if path != self._path and by_port:
-                for port in by_port.keys() & own_requests.published(path):
-                    connection = by_port.pop(port)
-                    del self._queue[connection]
-                    connection.transfer(path)
 
     async def _offload_to_other_host(self) -> None:
         """Evict as many queued requests as a replica on another host has free slots."""
