@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from zmesh._api.connection import require_running
 from zmesh._core.effects import Send
@@ -12,6 +12,7 @@ from zmesh._runtime.files.changes import Change as Change
 from zmesh._runtime.files.changes import Kind as Kind
 from zmesh._runtime.files.jobs import chunks as chunks
 from zmesh._runtime.files.jobs import copies as copies
+from zmesh._runtime.files.jobs import fencing as fencing
 from zmesh._runtime.files.jobs import launcher as launcher
 from zmesh._runtime.files.jobs import manifest as manifest
 from zmesh._runtime.files.jobs.placing import Download as Download
@@ -20,12 +21,13 @@ from zmesh._runtime.files.leftovers import list_leftovers as list_leftovers
 from zmesh._runtime.files.leftovers import remove_leftovers as remove_leftovers
 from zmesh._runtime.host import rundir
 from zmesh._runtime.network.keyring import keyring_path
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.share import settings
 from zmesh._runtime.share.export.tree import Tree
+from zmesh._runtime.share.fence import ENCLOSING_VARIABLE as ENCLOSING_VARIABLE
 from zmesh._runtime.share.settings import Share as Share
 from zmesh._runtime.share.settings import is_below as is_below
 from zmesh._runtime.share.settings import is_project as is_project
-from zmesh._runtime.share.worker import shared
 from zmesh._system.mounts import is_on_network as is_on_network
 from zmesh._wire.messages import JobFiles
 from zmesh.exceptions import ConfigError
@@ -34,7 +36,7 @@ from zmesh.exceptions import ConfigError
 def describe(project: str, further: Sequence[str]) -> Share:
     """Return what a program in a directory would share, if it added some directories to ZMESH_SHARE."""
     named = [*filter(None, os.environ.get(SHARE_VARIABLE, "").split(os.pathsep)), *further]
-    return settings.describe(named, [project]) or Share({}, {}, [])
+    return settings.describe(named, [project], is_fenced=not ray_mode.is_standing_in()) or Share({}, {}, [])
 
 
 def select(share: Share, tops: Iterable[str], skipped: Collection[str]) -> Selection:
@@ -45,12 +47,6 @@ def select(share: Share, tops: Iterable[str], skipped: Collection[str]) -> Selec
     with contextlib.suppress(ConfigError):  # the keys of all meshes
         secrets.append(os.path.dirname(os.path.dirname(keyring_path())))
     return Selection(Tree(share, secrets), tops, skipped)
-
-
-def refuse(paths: Sequence[str], limit: str) -> Callable[[], list[str]]:
-    """In a job's runner, keep its command from using some directories. Return what lists the attempts."""
-    guard = shared.guard_command(paths, limit)
-    return lambda: [note for _, note in guard.take_errors()] if guard else []
 
 
 def keep_host_for(copy: str) -> None:

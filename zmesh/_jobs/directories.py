@@ -19,6 +19,7 @@ from zmesh.exceptions import MeshError
 RENEW_S = 1800.0  # well below `chunks.IN_USE_S`
 RETRY_S = 10.0
 POLL_INTERVAL_S = 1.0
+_RULE = "A job has only the directories that it takes with it, at their absolute paths on your machine"
 
 
 class Launch(NamedTuple):
@@ -43,14 +44,20 @@ def prepare(
         cleanup: Must be closed when the command has ended.
 
     Raises:
-        MeshError: This host cannot get the files.
+        MeshError: This host cannot get the files, or cannot fence the others.
     """
+
+    def fence(unreachable: Collection[str] = (), limit: str = _RULE) -> Callable[[], list[str]]:
+        paths = [directory.path for directory in upload.directories if directory.state != EMPTY]
+        present = [path for path in (*paths, *upload.aliases) if path not in unreachable]
+        return job_files.fencing.enter(upload.fence, present, [*unreachable], limit, variables, cleanup)
+
     root = upload.root
     lacking = [directory for directory in upload.directories if not _is_here(directory)]
     variables[SHARE_VARIABLE] = os.pathsep.join(upload.named)
     variables["PWD"] = root
     if not lacking:
-        return Launch(["/bin/sh", "-c", order.command], root)
+        return Launch(["/bin/sh", "-c", order.command], root, fence())
     if unsent := [directory.path for directory in lacking if directory.state == IN_PLACE]:
         raise MeshError(f"its host lacks {unsent[0]}, which was not uploaded since all hosts had it. Submit it again")
 
@@ -77,7 +84,7 @@ def prepare(
         variables["PWD"] = copy + root if is_empty else root
         variables[SHARE_VARIABLE] = os.pathsep.join(dict.fromkeys([*upload.named, *sent, variables["PWD"]]))
         command = job_files.launcher.wrap(["/bin/sh", "-c", order.command], moved, variables, cleanup)
-        return Launch(command, os.sep)
+        return Launch(command, os.sep, fence())
     if order.home == node:  # the originals are here
         moved = {}
     for name in portable(order.environment).keys() & variables.keys():
@@ -87,9 +94,9 @@ def prepare(
     variables["PWD"] = copy + root if is_empty else locate(root)
     launch = Launch(["/bin/sh", "-c", _with_paths_of_copy(order.command, moved)], variables["PWD"])
     if not (sent and moved):
-        return launch
+        return launch._replace(refusals=fence())
     limit = f"A job on {os.uname().nodename} can use only relative paths, because {''.join(ability[1:])}"
-    return launch._replace(refusals=job_files.refuse(list(moved), limit))
+    return launch._replace(refusals=fence(moved, limit))
 
 
 def _is_here(directory: Directory) -> bool:

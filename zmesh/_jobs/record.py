@@ -46,6 +46,7 @@ class Upload(NamedTuple):
         manifest: The list of the files that were sent, if any.
         unfit: The IDs of the nodes that had no room for them.
         is_packaged: Whether the files are in the order's package instead, as up to format 3.
+        fence: The submitter's other directories; see `fencing.describe`.
     """
 
     root: str
@@ -55,6 +56,7 @@ class Upload(NamedTuple):
     manifest: Chunk | None = None
     unfit: Sequence[str] = ()
     is_packaged: bool = False
+    fence: dict[str, Any] = {}  # noqa: RUF012
 
 
 @dataclass(slots=True, frozen=True)
@@ -97,12 +99,13 @@ class Order(ReplicatedOrder):
 
     def without_payload(self) -> Self:
         """Return the order without its large fields."""
-        return replace(self, package=None, environment={}, runtime_env={})
+        return replace(self.without_variables(), package=None, runtime_env={})
 
     def without_variables(self) -> Self:
-        """Return the order without the values of environment variables, which a finished job no longer needs."""
+        """Return the order without its environment variables and its fence, which a finished job no longer needs."""
+        upload = self.upload and self.upload._replace(fence={})
         runtime_env = {key: value for key, value in self.runtime_env.items() if key != "env_vars"}
-        return replace(self, environment={}, runtime_env=runtime_env)
+        return replace(self, environment={}, runtime_env=runtime_env, upload=upload)
 
 
 class Attempt(NamedTuple):

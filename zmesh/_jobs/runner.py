@@ -12,7 +12,7 @@ import zipfile
 from collections.abc import Callable, Iterator
 
 from zmesh import _system
-from zmesh._api import cluster
+from zmesh._api import cluster, job_files
 from zmesh._api import functions as api
 from zmesh._api.internal import node_variables, with_local_stand_in
 from zmesh._base.own_work import own_work
@@ -21,7 +21,7 @@ from zmesh._jobs import environment as job_environment
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import Order
 from zmesh._options.job_directories import hold, suffix_for
-from zmesh._options.limits import JOB_NAMESPACES_VARIABLE
+from zmesh._options.limits import JOB_FENCE_VARIABLE, JOB_NAMESPACES_VARIABLE
 from zmesh._options.variables import GPUS, credentials, portable
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
@@ -164,7 +164,8 @@ def _variables(order: Order, node: str, name: str) -> dict[str, str]:
         submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
         address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
         environment = of_node | submitted | {"RAY_ADDRESS": address}
-    environment.pop(JOB_NAMESPACES_VARIABLE, None)  # of a job that has submitted this one
+    for key in JOB_NAMESPACES_VARIABLE, JOB_FENCE_VARIABLE, job_files.ENCLOSING_VARIABLE:
+        environment.pop(key, None)  # of a job or task that has submitted this one
     environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.id}
     if order.resources.get("GPU"):  # expose only the reserved GPUs
         environment = {key: value for key, value in environment.items() if key not in GPUS}

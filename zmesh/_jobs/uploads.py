@@ -70,7 +70,9 @@ def upload(
         is_named = any(job_files.is_below(path, named) for named in share.named)
         directories.append(Directory(path, state, is_named, () if is_copy_wanted else stamp[1:], names))
 
-    description = Upload(root, list(share.named), directories, dict(share.aliases))
+    description = Upload(
+        root, list(share.named), directories, dict(share.aliases), fence=job_files.fencing.describe(share)
+    )
     if not (sent := [directory for directory in directories if directory.state == SENT]):
         return description
     selection = job_files.select(share, [directory.path for directory in sent], paths)

@@ -14,6 +14,7 @@ PER_HOST_VARIABLE = "ZMESH_PER_HOST"  # names the directories that are each host
 MEMO_VARIABLE = "ZMESH_MEMO"  # holds the folder for memo=True; tasks inherit it from their program
 JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # in a job: JSON with "runtime_env" and "metadata"
 JOB_NAMESPACES_VARIABLE = "ZMESH_JOB_NAMESPACES"  # in a job: the kinds of namespaces that it has of its own
+JOB_FENCE_VARIABLE = "ZMESH_JOB_FENCE"  # in a job: the file with the rules of its guard
 DEFAULT_NAMESPACE = "default"  # for the detached actors of all programs without `namespace=`
 OWN_NAMESPACE_PREFIX = "program-"  # with random digits, the namespace of such a program's other actors
 HEAD_RESOURCE = "node:__internal_head__"

@@ -50,6 +50,43 @@ def test_a_job_finds_its_files_by_absolute_paths_or_fails(lab):
         assert (status, "can use only relative paths, because" in errors) == (1, True), errors
 
 
+TASK = "python -c 'from main import *; zmesh.get([begin({}, subprocess.call, sys.argv[1:])])' sh -c "
+
+
+@pytest.mark.parametrize("start", ["sh -c ", TASK.format(1), TASK.format(2)], ids=["command", "host 1", "host 2"])
+def test_a_job_that_uses_other_files_fails_and_names_what_to_paste(lab, start):
+    directory, name = lab.project(), f"out{len(start)}{start.count('1')}"
+    lab.check(0, f"mkdir {name}")
+    lab.check(
+        0, f"cat >job.sh <<'END'\n{start}'echo x >{HOME}/{name}/result'\nexit $(($? > 0 && $# > 0))\nEND", directory
+    )
+    for host in 1, 2:
+        lab.check(host, f"mkdir {name}")
+    status, _, errors = run(lab, "zmesh run -- sh job.sh" + " strict" * ("python" in start), directory)
+    assert (status, "export ZMESH_SHARE=" in errors, f"{HOME}/{name}" in errors) == (1, True, True), errors
+    assert [lab.check(host, f"ls {name}") for host in (1, 2)] == ["", ""]
+    if lab.ability == FULL and "python" not in start:
+        line = next(line for line in errors.splitlines() if "export" in line)
+        assert run(lab, f"{line}; zmesh run -- sh job.sh", directory)[0] == 0
+        assert lab.check(0, f"cat {name}/result") == "x"
+    status, _, errors = run(lab, f"ZMESH_PER_HOST=~/{name} zmesh run -- sh job.sh strict", directory)
+    assert (status, "".join(lab.check(host, f"ls {name}") for host in (1, 2))) == (0, "result\n"), errors
+
+
+def test_a_job_may_use_its_hosts_own_files_and_search_upwards(lab):
+    directory = lab.project("import joblib, numpy; assert everywhere(lambda host: host) == [0, 1, 2]")
+    for host in 1, 2:
+        lab.check(host, "mkdir -p only-host; echo x >only-host/a")
+    lab.check(0, "echo 'def test(): pass' >test_it.py; echo mine >/tmp/mine", directory)
+    command = "git status; cat ~/only-host/a >$(mktemp) && touch ~/.tool && python -m pytest -q && python main.py"
+    for _ in range(2):
+        status, output, errors = run(lab, f"zmesh run -- '{command}'", directory)
+        assert status == 0, output + errors
+    for command in "cat /tmp/mine", "mkdir ~/new", "ls ~":
+        status, _, errors = run(lab, f"zmesh run -- '{command}; true'", directory)
+        assert (status, "is not shared" in errors) == (1, True), errors
+
+
 def test_leftovers_lists_and_removes_what_a_job_has_written(lab):
     directory = lab.project()
     script = "zmesh job wait $(zmesh job submit -- 'echo x >unfetched'); zmesh leftovers"

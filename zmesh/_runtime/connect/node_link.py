@@ -12,6 +12,7 @@ from zmesh._runtime.host import processes, rundir
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.program import state
 from zmesh._runtime.program.files import job_config
+from zmesh._runtime.share.fence import rules_of_job
 from zmesh._runtime.share.settings import Share
 from zmesh._wire.codec import encode
 from zmesh._wire.ids import TOKEN_BYTES, local_peer, node_peer
@@ -61,6 +62,8 @@ class NodeLink:
                 from zmesh._system import mounts
 
                 config["share_locally"] = mounts.namespace_paths(os.getpid(), kinds)
+            if not is_private and (rules := rules_of_job()):
+                config["job_fence"] = rules
         self.has_own_namespaces = "share_locally" in config  # then even this host's detached actors lack its files
         if kind == "driver" and (record.get("relay") or not is_private):
             config |= state.shell_state(record["pid"])

@@ -5,9 +5,9 @@ import itertools
 import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from zmesh._options.limits import PER_HOST_VARIABLE, SHARE_VARIABLE, is_text
+from zmesh._options.limits import JOB_FENCE_VARIABLE, PER_HOST_VARIABLE, SHARE_VARIABLE, is_text
 from zmesh.exceptions import ConfigError
 
 NAMES_MAX = 1000  # of one fenced directory that hosts are told
@@ -120,15 +120,27 @@ def describe(shared: Sequence[str], around: Sequence[str], named: Sequence[str],
     for path in directories:
         if path in network or any(above in outer for above in ancestors(path)):  # a network's server may be down
             tops[path] = None
-        elif os.path.isdir(path) and ((names := _names_in(path)) != [] or os.access(path, os.W_OK)):
+        elif os.path.isdir(path) and ((names := names_in(path)) != [] or os.access(path, os.W_OK)):
             is_home = os.path.realpath(path) == os.path.realpath(home)
             tops[path] = names and [name for name in names if not (is_home and name.startswith("."))]
+    tops |= rules_of_job().get("names", {})
     return Fence(tops, home if is_text(home) else "", temporary, per_host, network, named, setting)
 
 
 def enclosing() -> list[str]:
-    """Return the fenced directories of the task that has started this program. Examining them would fail that task."""
+    """Return the fenced directories of the task or job that has started this program, which listing them would fail."""
     return [*filter(None, os.environ.get(ENCLOSING_VARIABLE, "").split(os.pathsep))]
+
+
+def rules_of_job() -> dict[str, Any]:
+    """Return the rules of the guard of the job that has started this program, or {}; see files/jobs/fencing.py."""
+    if not (path := os.environ.get(JOB_FENCE_VARIABLE)):
+        return {}
+    import json
+
+    with contextlib.suppress(FileNotFoundError), open(path) as file:  # the job has ended
+        return dict(json.load(file))
+    return {}
 
 
 def per_host_directories(named: Sequence[str]) -> list[str]:
@@ -144,8 +156,8 @@ def per_host_directories(named: Sequence[str]) -> list[str]:
 
 
 def _data_directories() -> Iterator[str]:
-    yield from (f"/{name}" for name in _names_in("/") or () if name not in _SYSTEM and not name.startswith("."))
-    yield from (f"/srv/{name}" for name in _names_in("/srv") or ())
+    yield from (f"/{name}" for name in names_in("/") or () if name not in _SYSTEM and not name.startswith("."))
+    yield from (f"/srv/{name}" for name in names_in("/srv") or ())
     yield "/run/media"
 
 
@@ -163,7 +175,8 @@ def _temporary_directories() -> tuple[list[str], list[str]]:
     return common, private
 
 
-def _names_in(directory: str) -> list[str] | None:
+def names_in(directory: str) -> list[str] | None:
+    """Return the names in a directory, or None if it is unreadable or has too many."""
     with contextlib.suppress(OSError), os.scandir(directory) as entries:
         names = [entry.name for entry in itertools.islice(entries, NAMES_MAX + 1)]
         if len(names) <= NAMES_MAX:

@@ -12,12 +12,13 @@ from typing import Any
 import msgpack
 
 from zmesh._runtime.share.fence import ancestors
-from zmesh._runtime.share.settings import Share, is_below
+from zmesh._runtime.share.settings import Share, is_below, is_placeholder
 from zmesh._runtime.share.zones import Zone, Zones
 from zmesh._system import seccomp
 from zmesh._system.seccomp import Use
 
 NOTES_MAX, SOURCES_MAX = 3, 1000
+_SHELL = "/bin/sh"  # runs the command of a job
 _SQLITE = b"SQLite format 3\0"
 _PASSING = (Use.EXAMINE, Use.READ, Use.ENTER, Use.ENSURE)  # what `realpath` and `mkdir -p` do to the directories above
 _WRITES = (Use.UPDATE, Use.ENSURE, Use.CHANGE)
@@ -31,6 +32,7 @@ class Rules:
         limit: Says why this host has no live files at the program's paths, and how to get them.
         snapshot_limit: The same for the snapshots.
         snapshots: The directory that holds the read-only copies of programs' files, or "".
+        present: For a job, the directories that it has at their paths, though perhaps only in its mount namespace.
     """
 
     def __init__(
@@ -41,8 +43,12 @@ class Rules:
         limit: str,
         snapshot_limit: str,
         snapshots: str,
+        present: Sequence[str] | None = None,
     ) -> None:
         self._zones = zones = Zones(Share(*share), lacking, directories)
+        self._is_job = present is not None
+        zones.zones |= dict.fromkeys(present or (), Zone.OWN)
+        self._above_present = {above for path in present or () for above in ancestors(path)}
         self._limit, self._snapshot_limit = limit, snapshot_limit
         self._snapshots = snapshots and os.path.realpath(snapshots)
         self._given_snapshots = snapshots
@@ -92,8 +98,10 @@ class Rules:
             return ""
         entry = next((above for above in ancestors(path) if above in self._temporary), "")
         is_on_the_way = path in self._on_the_way or (path == top and not entry)
-        if use in _PASSING and is_on_the_way and os.path.isdir(path):
+        if use in _PASSING and is_on_the_way and (path in self._above_present or os.path.isdir(path)):
             return ""
+        if self._is_job and use is Use.EXAMINE and path == entry and is_placeholder(path):
+            return ""  # of another program of the user's; a job's program examines all that is in /tmp
         if entry:
             is_directory = self._temporary[entry]
         elif zone is Zone.OWN:
@@ -129,6 +137,7 @@ class Supervisor:
         self._messages = msgpack.Unpacker(unicode_errors="surrogateescape")
         self._rules: Rules | None = None
         self._worker = 0
+        self._is_runner = self._awaits_command = False  # a job's runner is not guarded, nor is its launcher
         self._exempt: Counter[int] = Counter()
         self._errors: list[tuple[int, str]] = []
         self._used: dict[str, bool] = {}
@@ -176,6 +185,8 @@ class Supervisor:
                 self._worker, self._rules = arguments[0], Rules(*arguments[1:])
             elif name == "temporary" and self._rules is not None:
                 self._rules.fence_files(*arguments)
+            elif name == "await_command":
+                self._is_runner = self._awaits_command = True
             elif name == "exempt":
                 self._exempt[arguments[0]] += arguments[1]
             elif name == "report":
@@ -189,7 +200,8 @@ class Supervisor:
 
     def _judge(self, thread: int, path: str, use: Use) -> int:
         rules = self._rules
-        if rules is None or self._exempt.get(thread):
+        self._awaits_command = self._awaits_command and (path, use) != (_SHELL, Use.READ)
+        if rules is None or self._awaits_command or self._exempt.get(thread):
             return 0
         may_find_source = use is Use.RESOLVE or (use is Use.EXAMINE and path.endswith(".py"))
         use = Use.EXAMINE if use is Use.RESOLVE else use
@@ -199,6 +211,8 @@ class Supervisor:
                 self._used[copy] = self._used.get(copy, False) or use in (Use.READ, Use.LIST)
         else:
             note = rules.check(path, use)
+            if note and self._is_runner and seccomp.is_thread_of(thread, self._worker):
+                return 0
             number = errno.EACCES if note else 0
             has_room = len(self._sources) < SOURCES_MAX
             if note and may_find_source and has_room and seccomp.is_thread_of(thread, self._worker):

@@ -33,9 +33,8 @@ class Watcher:
     def __init__(self, fields: Sequence[Any]) -> None:
         fence = Fence(*fields)
         self._ignored = {directory: set[str]() for directory in fence.temporary}
-        self._ignored |= {
-            top: {*names} for top, names in fence.tops.items() if names is not None and os.access(top, os.W_OK)
-        }
+        listed = {top: {*names} for top, names in fence.tops.items() if names is not None and top not in enclosing()}
+        self._ignored |= {top: names for top, names in listed.items() if os.access(top, os.W_OK)}
         self._began_ns = time.time_ns() - int(1e9 * (time.monotonic() - _system.started_at(os.getpid()))) - _TICK_NS
         self._listed_ns: dict[str, int] = {}  # the time of each directory when it was listed
         self._entries: dict[str, dict[tuple[str, int], os.stat_result]] = {}  # of each directory, by (path, inode)

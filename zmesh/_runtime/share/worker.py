@@ -138,16 +138,30 @@ class Shared:
             self._guard.tell("rules", os.getpid(), *rules)
             self._guard.tell("temporary", self._temporary.files)
 
-    def guard_command(self, paths: Sequence[str], limit: str) -> "Guard | None":
-        """In the runner of a job, refuse some directories to its command. Return None if this host cannot."""
+    def guard_command(self, rules: Mapping[str, Any]) -> "Guard":
+        """In the runner of a job, guard its command, but not this process; see files/jobs/fencing.py.
+
+        Raises:
+            OSError: This host cannot do that.
+        """
+        guard = self._guard_job(rules)
+        guard.tell("await_command")
+        return guard
+
+    def guard_like_command(self, rules: Mapping[str, Any]) -> None:
+        """On the host of a submitted job, give the tasks of its program the rules of its command."""
+        if self._guard is None:
+            sys.path[:] = [path for path in sys.path if path not in rules["names"]]
+            os.environ[ENCLOSING_VARIABLE] = os.pathsep.join(rules["names"])
+            self._guard, self.is_mounted = self._guard_job(rules), True
+
+    def _guard_job(self, rules: Mapping[str, Any]) -> "Guard":
         from zmesh._runtime.share.guard import Guard
 
-        try:
-            guard = Guard(self._helper)
-        except OSError:
-            return None
-        share = Share(dict.fromkeys(paths, ()), {}, [])
-        guard.tell("rules", os.getpid(), share, paths, self._directories, limit, limit, "")
+        guard = Guard(self._helper)
+        share, lacking, limit = rules["share"], rules["lacking"], rules["limit"]
+        guard.tell("rules", os.getpid(), share, lacking, self._directories, limit, limit, "", rules["present"])
+        guard.tell("temporary", rules["temporary"])
         return guard
 
     def _use_zones(self, zones: Table) -> None:
@@ -193,7 +207,7 @@ class Shared:
         if self._has_namespace:
             with open(f"{os.path.dirname(self.view.status_file)}/{TEMPORARY_FILES}", "r+b", 0) as file:
                 file.write(msgpack.packb([version, files]))
-        elif self._guard is not None:
+        elif self._guard is not None and self._rules:  # not that of a job, whose program is on this host
             self._guard.tell("temporary", files)
 
     def contains(self, path: str) -> bool:

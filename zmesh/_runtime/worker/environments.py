@@ -70,6 +70,8 @@ class Environment:
         self.driver = config.get("driver", b"")
         shared.join(share_settings.of_job(config, job_id), is_local=self.program.is_local(config))
         self._apply_config()
+        if (rules := config.get("job_fence")) and shared.share is not None and self.program.is_local(rules):
+            shared.guard_like_command(rules)
         shared.dismiss_errors(is_over=True)  # those of checking the import path
         self.files.join(config, job_id)
         missing.is_elsewhere = self.program.elsewhere
