@@ -68,7 +68,7 @@ def test_a_job_that_uses_other_files_fails_and_names_what_to_paste(lab, start):
     if lab.ability == FULL and "python" not in start:
         line = next(line for line in errors.splitlines() if "export" in line)
         assert run(lab, f"{line}; zmesh run -- sh job.sh", directory)[0] == 0
-        assert lab.check(0, f"cat {name}/result") == "x"
+        assert lab.check(0, f"cat {name}/result") == "x\n"
     status, _, errors = run(lab, f"ZMESH_PER_HOST=~/{name} zmesh run -- sh job.sh strict", directory)
     assert (status, "".join(lab.check(host, f"ls {name}") for host in (1, 2))) == (0, "result\n"), errors
 
