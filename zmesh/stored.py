@@ -35,6 +35,8 @@ FORMAT = 2
 HEADER = b"\x80\x05\x8c\x0bzmesh v%04d0" % FORMAT
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _ANY_HEADER = re.compile(rb"\x80\x05\x8c\x0bzmesh v(\d{4})0")
+_MIGRATION = 'convert it with migrate_python, as "Another version of Python" in docs/operations/upgrading.md describes'
+UNUSED_CODE = "_memory.<locals>.Memory."  # a class of zmesh that format 1 stores with OptunaSearch, and nothing calls
 
 # {alias: the modules that hold or held its names, newest first}. When names move to another module, add it at the
 # front. Never remove an alias: stored pickles name it. For the paths of other modules, see `zmesh._moved`.
@@ -207,7 +209,7 @@ def code(python: str, marshalled: bytes) -> types.CodeType:
     if python != _PYTHON:
         raise ConfigError(
             f"the stored value contains a function that Python {python} compiled, which Python {_PYTHON} cannot run: "
-            f"open it with Python {python}"
+            f"{_MIGRATION}"
         )
     found: types.CodeType = marshal.loads(marshalled)
     return found
@@ -254,6 +256,8 @@ class _Unpickler(foreign_classes.Unpickler):
             return functools.partial(find(function), argument)
         if name == "subimport" and module.startswith("cloudpickle."):
             return _import_module
+        if name == "_builtin_type" and module.startswith("cloudpickle."):
+            return lambda kind: _code_without_version if kind == "CodeType" else getattr(types, kind)
         if module in _ALIASES:
             return _NESTED_LOADERS.get((_ALIASES[module], name)) or find(f"{_ALIASES[module]}:{name}")
         return super().find_class(module, name)
@@ -261,6 +265,14 @@ class _Unpickler(foreign_classes.Unpickler):
 
 class _ThawingUnpickler(_Unpickler, serialization._Thawing):
     pass
+
+
+def _code_without_version(*fields: Any) -> types.CodeType:
+    """Refuse the bytecode of format 1, which may be that of any Python. The arguments are those of CodeType."""
+    name, free_variables = fields[12], fields[16]
+    if not name.startswith(UNUSED_CODE):
+        raise ConfigError(f"the stored value contains the function {name}, from an unknown Python: {_MIGRATION}")
+    return (lambda: None).__code__.replace(co_freevars=free_variables)
 
 
 def _import_module(name: str) -> types.ModuleType:

@@ -20,6 +20,7 @@ from zmesh.util.checkpoint import Store
 
 NEEDS = {"memo": "joblib", "rl": "gymnasium", "tune_optuna": "optuna"}
 NEEDS |= {"sentinels": "joblib", "rl_replay": "gymnasium", "ragged_arrays": "polars", "tune_on_a_filesystem": "pyarrow"}
+FORMAT_1 = "8ba8d941"
 FAST = ("checkpoint", "searcher", "store")
 PUBLIC_MODULES = {"zmesh.exceptions", "zmesh.stored", "zmesh.tune.search.optuna", "zmesh.tune.stopper"}
 PUBLIC_MODULES |= {"zmesh.train", "zmesh.tune", "zmesh.tune.search", "zmesh.util.checkpoint"}
@@ -31,7 +32,8 @@ def recorded_cases():
         with tarfile.open(archive) as tar:
             names = [name for name in tar.getnames() if "/" not in name]
         for name in names:
-            if name not in HOLD_BYTECODE or sys.version.startswith(f"{python}."):
+            needs_migration = (commit, name) == (FORMAT_1, "code") or not sys.version.startswith(f"{python}.")
+            if not (name in HOLD_BYTECODE and needs_migration):
                 yield pytest.param(archive, name, id=f"{commit}-{name}", marks=[] if name in FAST else pytest.mark.slow)
 
 
@@ -41,6 +43,14 @@ def test_what_a_release_stored_opens(archive, name, tmp_path):
     with tarfile.open(archive) as tar:
         tar.extractall(tmp_path, [member for member in tar if member.name.split("/")[0] == name])
     run_case("open", name, tmp_path / name)
+
+
+@pytest.mark.parametrize("archive", sorted(FIXTURES.glob(f"{FORMAT_1}-*")), ids=lambda path: path.name)
+def test_bytecode_without_a_version_is_refused(archive, tmp_path):
+    with tarfile.open(archive) as tar:
+        tar.extractall(tmp_path, [member for member in tar if member.name.startswith("code/")])
+    with pytest.raises(zmesh.exceptions.ConfigError, match=r"<lambda>, from an unknown Python.*migrate_python"):
+        Store(tmp_path / "code/states").load("values")
 
 
 def modules_named_in(folder):
