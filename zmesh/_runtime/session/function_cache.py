@@ -4,6 +4,7 @@ import sys
 from collections.abc import Hashable
 from typing import Any
 
+from zmesh._base.bounded import BoundedDict
 from zmesh._base.dataclass import dataclass
 from zmesh._base.digest import blake2b
 from zmesh._core.records import Siblings
@@ -13,7 +14,6 @@ from zmesh._runtime.values.change_detection import CapturedGlobals
 
 VARIANTS_MAX = 16  # the number of option sets for which a copy of the remote function is cached
 _SCALARS = frozenset((type(None), bool, int, float, str))
-CACHED_BYTES_MAX = 1 << 20  # larger pickles are not cached, because the cache keeps captured values alive
 
 
 @dataclass(slots=True)
@@ -36,7 +36,7 @@ class FunctionCache:
 
     def __init__(self) -> None:
         self._latest: PickledFunction | None = None
-        self._variants: dict[Hashable, tuple[object, Any]] = {}
+        self._variants: BoundedDict[Hashable, tuple[object, Any]] = BoundedDict(VARIANTS_MAX)
         # The task name under which the function was first pickled. Failures of the function on each host are tracked
         # under this name, even if later tasks are renamed.
         self.name = ""
@@ -50,8 +50,6 @@ class FunctionCache:
         """Cache a copy of the remote function until the function is pickled again, if its options allow that."""
         key = _variant_key(options, given)
         if key is not None:
-            if len(self._variants) >= VARIANTS_MAX:
-                self._variants.clear()
             self._variants[key] = options, variant  # holding `options` keeps its id() from being reused
 
     def is_current(self, captured: CapturedGlobals | None) -> bool:
@@ -59,7 +57,9 @@ class FunctionCache:
         latest = self._latest
         if latest is None or latest.captured is not captured:
             return False
-        return latest.context == _context() and not latest.captured.outdated(exactly=True)
+        return latest.context == _context() and not (
+            latest.captured.has_edited_function() or latest.captured.outdated()
+        )
 
     def pickle(self, function: Any, retry_classes: Any, name: str, previous: CapturedGlobals | None) -> PickledFunction:
         """Pickle a function, or reuse the cached pickle if no captured value changed. May raise SerializationError."""
@@ -82,7 +82,7 @@ class FunctionCache:
             context,
             Siblings(self.name),
         )
-        self._latest = None if captured.refs or len(blob) > CACHED_BYTES_MAX else pickled
+        self._latest = None if captured.refs else pickled
         return pickled
 
 

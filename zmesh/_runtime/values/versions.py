@@ -5,13 +5,11 @@ a class, it advances the version of each variable that has changed since it last
 merging.py compares the versions when a process gets two copies of a class.
 """
 
+import contextlib
 import os
-import pickle
 import sys
 import types
-import weakref
 import zlib
-from collections import deque
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -20,13 +18,16 @@ from zmesh._base.pickling import CachedFunction
 from zmesh._core.objects.variables import Fingerprint, Variable, Version
 from zmesh._runtime.values import importability, reducers
 from zmesh._runtime.values.code_names import global_names
-from zmesh._runtime.values.state import PROCESS, THREAD, Table, VariableKey
+from zmesh._runtime.values.scanning import scan
+from zmesh._runtime.values.state import CLASSES, TASK, THREAD, Table, VariableKey
 
 LARGE_BYTES = 64 << 10
 UNDEFINED = object()  # the value of a variable that does not exist
 _TABLE = "__zmesh_variables__"  # the key of a table in the globals that a pickle has created
 _AUTHOR = os.urandom(8).hex()  # with a pid, it identifies a process
 _ABSENT = Fingerprint()
+
+_module_tables: dict[str, Table] = {}  # of real modules
 
 
 class Scope(NamedTuple):
@@ -42,14 +43,11 @@ Manifest = dict[VariableKey, tuple[tuple[Any, ...], int]]  # the version and che
 Attributes = Mapping[type[Any], Mapping[str, Any]]
 
 
-class Hasher(pickle.Pickler):
+class Hasher:
     """Hashes a value, without the attributes of classes and the globals of functions, which have their own versions."""
 
     def __init__(self) -> None:
-        self.dispatch_table = reducers.table()
-        own = weakref.proxy(self)  # a reference cycle would keep the last value alive
-        file = types.SimpleNamespace(write=lambda data: own._write(data))
-        super().__init__(file, 5, buffer_callback=lambda buffer: own._add_buffer(buffer))
+        self._reducers = reducers.table()
 
     def fingerprint(self, value: Any, checksum: int | None = None, *, is_strict: bool = False) -> Fingerprint:
         """Return the fingerprint of a value. Given the sender's `checksum`, its large buffers are not read.
@@ -60,34 +58,38 @@ class Hasher(pickle.Pickler):
         if value is UNDEFINED:
             return _ABSENT
         self._hash, self._nbytes, self._has_code = blake2b(digest_size=16), 0, False
-        if type(value) is types.FunctionType and len(outline := self.reducer_override(value)) == 2:
+        if type(value) is types.FunctionType and len(outline := self._outline(value)) == 2:
             return Fingerprint(id(value), repr(outline[1]).encode(), 0, self._has_code)  # most variables are methods
         self._checksum, self._reads_buffers = checksum or 0, checksum is None
-        self.clear_memo()
-        THREAD.ref_lists.append(deque(maxlen=0))  # not a list, since this pickle is not sent
         try:
-            self.dump(value)
+            scan(value, self._reducers, self._outline, self._write, self._add_buffer)
         except Exception:
             if is_strict:
                 raise
             self._hash.update(os.urandom(16))
-        finally:
-            THREAD.ref_lists.pop()
         return Fingerprint(id(value), self._hash.digest(), self._checksum, self._has_code, self._nbytes > LARGE_BYTES)
 
-    def _write(self, data: Any) -> None:
-        self._nbytes += len(view := pickle.PickleBuffer(data).raw())
+    def objects_in(self, value: Any) -> dict[int, tuple[int, Any]]:
+        """Return a pickler's memo of the objects in a value, apart from numbers, class attributes and globals."""
+        self.functions = []
+        memo: dict[int, tuple[int, Any]] = {}
+        with contextlib.suppress(Exception):
+            scan(value, self._reducers, self._outline, lambda _: None, lambda _: None, memo)
+        return memo
+
+    def _write(self, view: memoryview) -> None:
+        self._nbytes += len(view)
         self._hash.update(view)
 
-    def _add_buffer(self, buffer: pickle.PickleBuffer) -> bool:
-        if len(view := buffer.raw()) <= LARGE_BYTES:
+    def _add_buffer(self, view: memoryview) -> bool:
+        if len(view) <= LARGE_BYTES:
             return True  # the pickler writes it
         self._nbytes += len(view)
         self._checksum = zlib.crc32(view, self._checksum) if self._reads_buffers else self._checksum
         return False
 
-    def reducer_override(self, value: Any) -> Any:
-        """Replace a class or function with an outline. It need not be a valid call, because it is never loaded."""
+    def _outline(self, value: Any) -> Any:
+        """Replace a class or function with an outline."""
         if type(value) is CachedFunction:
             return tuple, (value.__wrapped__,)
         if isinstance(value, type) and value is not tuple:
@@ -106,14 +108,6 @@ class Hasher(pickle.Pickler):
         return (tuple, code, state) if any(state) else (tuple, code)
 
 
-def objects_in(value: Any) -> dict[int, tuple[int, Any]]:
-    """Return a pickler's memo of the objects in a value, apart from numbers, class attributes and globals."""
-    hasher = Hasher()
-    vars(hasher)["_write"] = len  # no digest is needed
-    hasher.fingerprint(value, checksum=0)
-    return hasher.memo.copy()
-
-
 def _is_of_module(namespace: dict[str, Any]) -> bool:
     return getattr(sys.modules.get(str(namespace.get("__name__"))), "__dict__", None) is namespace
 
@@ -125,24 +119,24 @@ def _has_copied_globals(function: types.FunctionType) -> bool:
 def table_of(namespace: dict[str, Any]) -> Table:
     """Return the table of some globals. Those of a real module are kept outside it."""
     is_real = _TABLE not in namespace and _is_of_module(namespace)
-    tables, key = (PROCESS.module_tables, namespace["__name__"]) if is_real else (namespace, _TABLE)
+    tables, key = (_module_tables, namespace["__name__"]) if is_real else (namespace, _TABLE)
     table: Table = tables.setdefault(key, Table())
     return table
 
 
 def author() -> str:
     """Return the name of this process in a `Version`. It changes when a worker becomes an actor."""
-    return f"{_AUTHOR} {os.getpid()} {PROCESS.running is None:d}"
+    return f"{_AUTHOR} {os.getpid()} {TASK.definitions is None:d}"
 
 
 def refresh(table: Table, name: str, fingerprint: Fingerprint) -> Variable:
     """Advance the version of a variable if its fingerprint has changed, and return the variable."""
     variable: Variable = table.get(name) or Variable()
     if fingerprint != variable.fingerprint:
-        PROCESS.variable_changes += 1
-        depth = PROCESS.depth or int(table.is_received)  # only one driver is the script of a class
+        CLASSES.variable_changes += 1
+        depth = TASK.depth or int(table.is_received)  # only one driver is the script of a class
         is_mutation = fingerprint.identity == variable.fingerprint.identity
-        version = variable.version.advanced(depth, author(), PROCESS.variable_changes, is_mutation)
+        version = variable.version.advanced(depth, author(), CLASSES.variable_changes, is_mutation)
         variable = table[name] = Variable(version, variable.received, fingerprint)
     return variable
 
@@ -174,7 +168,7 @@ def _walk(
 
 def scopes_of(classes: Attributes, tables: Mapping[type[Any], Table]) -> list[Scope]:
     """Return the scopes of received classes, followed by each dict of globals that they reach."""
-    scopes = [Scope(PROCESS.by_value_classes[cls], cls, values, tables[cls]) for cls, values in classes.items()]
+    scopes = [Scope(CLASSES.identities[cls], cls, values, tables[cls]) for cls, values in classes.items()]
     for _ in _walk(scopes, {}, only_code=True):
         pass
     return list({id(s.table): s._replace(values=s.target) if type(s.target) is dict else s for s in scopes}.values())
@@ -183,12 +177,12 @@ def scopes_of(classes: Attributes, tables: Mapping[type[Any], Table]) -> list[Sc
 def describe(classes: Attributes, pickled: Container[types.FunctionType], sent: list[tuple[Any, Any, Any]]) -> Manifest:
     """Return the current versions for classes and functions that were just pickled. Add their entries to `sent`."""
     scopes, manifest = [], Manifest()
-    known = {cls for cls in classes if PROCESS.class_tables.get(cls)}  # any new attribute of these is a change
+    known = {cls for cls in classes if CLASSES.tables.get(cls)}  # any new attribute of these is a change
     for cls, attributes in classes.items():
-        table = PROCESS.class_tables.setdefault(cls, Table())
+        table = CLASSES.tables.setdefault(cls, Table())
         deleted = {name: UNDEFINED for name in list(table) if name not in vars(cls)}
-        scopes.append(Scope(PROCESS.by_value_classes[cls], cls, deleted | dict(attributes), table))
-        sent.append((PROCESS.class_tables, cls, table))
+        scopes.append(Scope(CLASSES.identities[cls], cls, deleted | dict(attributes), table))
+        sent.append((CLASSES.tables, cls, table))
     for scope, name, fingerprint in _walk(scopes, None, pickled):
         is_global = type(scope.target) is dict
         if name not in scope.table and (is_global or scope.target not in known):
@@ -206,7 +200,7 @@ def track(classes: Attributes, manifest: Manifest, default: tuple[Any, ...] = ()
     """Return tables for classes that were just unpickled, so that later changes to their variables are noticed."""
     scopes, tables = [], {cls: Table() for cls in classes}
     for cls, attributes in classes.items():
-        identity = PROCESS.by_value_classes[cls]
+        identity = CLASSES.identities[cls]
         deleted = {name: UNDEFINED for scope, name in manifest if scope == identity}
         scopes.append(Scope(identity, cls, deleted | dict(attributes), tables[cls]))
         tables[cls].has_assignments = any(Version(*version).author for version, _ in manifest.values())
