@@ -125,7 +125,8 @@ def test_a_job_shares_the_directories_of_its_host(lab):
         everywhere(lambda host: write(f"{data}/{host}", ""))
         print("found", *sorted(os.listdir(data)))
     """)
-    assert "found 0 1 2" in lab.check(0, "zmesh run --working-dir . -- python main.py 2>&1", directory, ZMESH_SHARE=".")
+    command = "ZMESH_PER_HOST=~/job-data zmesh run --working-dir . -- python main.py 2>&1"
+    assert "found 0 1 2" in lab.check(0, command, directory, ZMESH_SHARE=".")
 
 
 @pytest.mark.parametrize("runtime_env", [None, {"working_dir": "."}])
