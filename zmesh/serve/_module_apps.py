@@ -12,6 +12,7 @@ import enum
 import importlib
 import inspect
 import logging
+import sys
 import threading
 import types
 from collections import Counter
