@@ -18,6 +18,18 @@ def two_cpus() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def small_plans_on_the_mesh(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let small inputs stand for large ones, whose plans run in tasks."""
+    monkeypatch.setenv("ZMESH_DATA_ON_MESH", "1")
+
+
+@pytest.fixture
+def small_plans_in_process(small_plans_on_the_mesh: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Restore the default."""
+    monkeypatch.delenv("ZMESH_DATA_ON_MESH")
+
+
 @pytest.fixture
 def save(tmp_path):
     def save(content, name="a.csv"):

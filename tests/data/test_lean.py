@@ -129,6 +129,7 @@ def test_pandas_is_preloaded_only_for_plans_that_convert_non_numeric_values(tmp_
         mixed.filter(expr=col("id").is_in([1, 2.5, None])).sort("text"),
         mixed.map_batches(dict, batch_format="pyarrow"),
         mixed.select_columns("id").map_batches(dict),
+        zmesh.data.read_csv(tmp_path / "a.csv").filter(bool).sort("id"),
     ]
     with_pandas = [
         numbers.map(dict),
@@ -137,7 +138,7 @@ def test_pandas_is_preloaded_only_for_plans_that_convert_non_numeric_values(tmp_
         mixed.filter(expr=col("text") == "a"),
         zmesh.data.from_arrow(table).map_batches(dict),
         zmesh.data.read_parquet(tmp_path / "a.parquet", include_paths=True),
-        zmesh.data.read_csv(tmp_path / "a.csv").sort("id"),
+        zmesh.data.read_csv(tmp_path / "a.csv").map_batches(dict),
         zmesh.data.read_text(tmp_path / "a.csv"),
     ]
     assert [*map(is_needed, without_pandas)] == [False] * len(without_pandas)

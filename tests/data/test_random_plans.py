@@ -492,11 +492,17 @@ def check(generator, query, modes=MODES, part_bytes=(100, 250, 600)):
             tables = zmesh.get(dataset.to_arrow_refs())
             if is_optimized and not is_tiny:
                 assert dataset.count() == len(expected)
-        rows = [row for table in tables for row in table.to_pylist()]
-        assert {name for table in tables for name in table.column_names} <= set(query.columns)
-        assert sorted(cells(rows, query.columns)) == sorted(cells(expected, query.columns))
-        ordered = query.columns if query.is_stable else query.sorted_by
-        assert cells(rows, ordered) == cells(expected, ordered)
+                patch.delenv("ZMESH_DATA_ON_MESH")
+                compare([*dataset.iter_batches(batch_size=None, batch_format="pyarrow")], query, expected)
+        compare(tables, query, expected)
+
+
+def compare(tables, query, expected):
+    rows = [row for table in tables for row in table.to_pylist()]
+    assert {name for table in tables for name in table.column_names} <= set(query.columns)
+    assert sorted(cells(rows, query.columns)) == sorted(cells(expected, query.columns))
+    ordered = query.columns if query.is_stable else query.sorted_by
+    assert cells(rows, ordered) == cells(expected, ordered)
 
 
 SHUFFLES = {

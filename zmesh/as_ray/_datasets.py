@@ -289,7 +289,7 @@ class RefBundle:
 
 def iter_internal_ref_bundles(ds: Dataset) -> Iterator[RefBundle]:
     """Execute a dataset, and yield its blocks."""
-    return map(RefBundle, ds._run())
+    return map(RefBundle, ds._run(needs_refs=True))
 
 
 # Types

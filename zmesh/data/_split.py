@@ -297,7 +297,9 @@ class _SplitSource:
         text: str = api.get(self._coordinator.stats.remote())
         return text
 
-    def _run(self, rows_max: int | None = None, stop: threading.Event | None = None) -> Iterator[Block]:
+    def _run(
+        self, rows_max: int | None = None, stop: threading.Event | None = None, *, needs_refs: bool = False
+    ) -> Iterator[Block]:
         if self._is_sent:
             self._start_heartbeat()
         name = uuid.uuid4().hex

@@ -31,6 +31,8 @@ from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.conversion import categories
 from zmesh.data._engine.conversion.batch_formats import with_structs
 from zmesh.data._engine.conversion.block_builder import convert_objects
+from zmesh.data._engine.execution.executor import execute_in_process, finish_in_process
+from zmesh.data._engine.execution.report import RunStats
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import table_formats
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
@@ -192,7 +194,7 @@ def write_files(
     if may_create_dir:
         folder.create()
     is_staged = mode == "overwrite" or name_provider is not None  # a provider's names may collide with existing files
-    run = partial(_run_sink, dataset, min_rows=min_rows, resources=resources)
+    run = partial(_run_sink, dataset, folder, min_rows=min_rows, resources=resources)
     _write_all_or_none(run, sink, folder, root, mode, is_new=is_new, is_staged=is_staged)
 
 
@@ -216,8 +218,6 @@ def _write_all_or_none(
         if is_staged:
             OutputDirectory(target_fs, staging_dir).create()
             sink = replace(sink, staging_dir=f"{STAGING_PREFIX}{sink.run}")
-        if isinstance(target_fs, fs.LocalFileSystem) and internal.may_use_other_hosts():
-            sink = replace(sink, marker=stamps.marker(f"{folder.path}/.{sink.run}"))  # removed below, or in rollback
         written = run(sink)
         # One listing serves both the check and the commit. An overwrite that started later deletes the staged files of
         # this one before it shows its own, so this one either fails here or does not delete those.
@@ -287,13 +287,21 @@ def _check_duration_units(schemas: Iterable[bytes]) -> None:
             )
 
 
-def _run_sink(dataset: DatasetLike, sink: FileSink, min_rows: int | None, resources: dict[str, Any]) -> set[str]:
+def _run_sink(
+    dataset: DatasetLike, folder: OutputDirectory, sink: FileSink, min_rows: int | None, resources: dict[str, Any]
+) -> set[str]:
     """Execute a dataset into a sink, and return the paths of the files. `min_rows` applies to each file."""
     source = dataset
     if min_rows is not None and sink.rows_max:
         source = dataset.repartition(target_num_rows_per_block=sink.rows_max)
     elif min_rows is not None:
         source = dataset._add_exchange(f"at least {min_rows:,} rows", partial(exchange.coalesce, min_rows))
+    report, small_blocks = RunStats(dataset.name or ""), None
+    if isinstance(folder.filesystem, fs.LocalFileSystem):
+        if not any(value is not None for value in resources.values()):
+            small_blocks = execute_in_process(source._node, report)
+        if small_blocks is None and internal.may_use_other_hosts():
+            sink = replace(sink, marker=stamps.marker(f"{folder.path}/.{sink.run}"))  # the caller removes it
     written = source._add_step(
         f"write {sink.ending}",
         partial(_write_block, sink),
@@ -304,10 +312,13 @@ def _run_sink(dataset: DatasetLike, sink: FileSink, min_rows: int | None, resour
         takes_frames=True,
         converts_objects=True,
     )
+    if small_blocks is None:
+        outputs = written._run_for(dataset)
+    else:
+        dataset._report = report
+        outputs = finish_in_process(written._node, small_blocks, report)
     results: list[dict[str, Any]] = [
-        sink.receive(row) | {"where": block.origin}
-        for block in written._run_for(dataset)
-        for row in block.table().to_pylist()
+        sink.receive(row) | {"where": block.origin} for block in outputs for row in block.table().to_pylist()
     ]
     paths = {result["path"] for result in results}
     if len(paths) < len(results):

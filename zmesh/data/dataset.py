@@ -29,7 +29,7 @@ from zmesh.data._engine.conversion.batch_formats import (
     with_structs,
 )
 from zmesh.data._engine.execution import locality
-from zmesh.data._engine.execution.executor import execute
+from zmesh.data._engine.execution.executor import execute, execute_in_process
 from zmesh.data._engine.execution.report import RunStats
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import sinks
@@ -164,14 +164,24 @@ class Dataset:
         return descriptions.local_paths(recipe), bool(descriptions.remote_files(recipe))
 
     def _run(
-        self, rows_max: int | None = None, stop: threading.Event | None = None, *, retains_blocks: bool = False
+        self,
+        rows_max: int | None = None,
+        stop: threading.Event | None = None,
+        *,
+        retains_blocks: bool = False,
+        needs_refs: bool = False,
     ) -> Iterator[Block]:
-        """Execute the plan and yield its blocks in order. Another thread may set `stop` to cancel it."""
+        """Execute the plan and yield its blocks in order. Another thread may set `stop` to cancel it.
+
+        Args:
+            needs_refs: The blocks must be in the object store, because the caller does more than to read them.
+        """
         report = self._report = RunStats(self.name or "")
         try:
-            yield from check_block_types(
-                execute(self._node, RunSettings(report, stop=stop), rows_max, retains_blocks=retains_blocks)
-            )
+            source: Iterable[Block] | None = None if needs_refs else execute_in_process(self._node, report, rows_max)
+            if source is None:
+                source = execute(self._node, RunSettings(report, stop=stop), rows_max, retains_blocks=retains_blocks)
+            yield from check_block_types(source)
         except KeyError as error:
             is_from_udf = any("raised this exception" in note for note in getattr(error, "__notes__", ()))
             if is_from_udf and any(map(plan.is_uneven, plan.inputs_of(self._node))):
@@ -707,7 +717,7 @@ class Dataset:
             block.ref
             if not (block.is_part or block.is_narrow) and blocks.arrow_schema(block.schema) == block.schema
             else api.put(with_structs(blocks.compact(block.table())))
-            for block in self._run()
+            for block in self._run(needs_refs=True)
         ]
 
     def to_pandas_refs(self) -> "list[ObjectRef[pandas.DataFrame]]":
@@ -770,7 +780,7 @@ class Dataset:
         """Execute the dataset. The blocks stay in the object store for as long as the returned dataset exists."""
         marked = self._derive(plan.marking_real_nans(self._node))  # a later `write_sql` will lack the plan
         source = self if marked._node is self._node else marked
-        node = plan.result_of(self._node, source._run(retains_blocks=True))
+        node = plan.result_of(self._node, source._run(retains_blocks=True, needs_refs=True))
         plan.inherit_table_versions(node, self._node)
         materialized = MaterializedDataset(node, self.name)
         materialized._report = self._report = source._report

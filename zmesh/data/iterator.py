@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 import numpy as np
 import pyarrow as pa
 
+from zmesh._api import functions as api
 from zmesh.data._counts import check_number, parse_optional_count
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.conversion import arrow_numpy
@@ -58,7 +59,9 @@ class _Reiterable(Iterable[Any]):
 class _BlockSource(Protocol):
     """Supplies the blocks of an iterator: a dataset, or one reader's part of a `streaming_split`."""
 
-    def _run(self, rows_max: int | None = None, stop: threading.Event | None = None) -> Iterator[Block]:
+    def _run(
+        self, rows_max: int | None = None, stop: threading.Event | None = None, *, needs_refs: bool = False
+    ) -> Iterator[Block]:
         """Yield the blocks. Another thread sets `stop` when the consumer has left its loop."""
 
     def schema(self) -> Schema | None:
@@ -242,7 +245,7 @@ class DataIterator:
         from zmesh.data.dataset import MaterializedDataset
 
         source = getattr(self._source, "_node", Materialized(()))
-        return MaterializedDataset(result_of(source, self._source._run()))
+        return MaterializedDataset(result_of(source, self._source._run(needs_refs=True)))
 
 
 def _to_tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
@@ -311,7 +314,8 @@ def _prefetch(items: Iterator[Any], count: int, stop: threading.Event) -> Iterat
     consumed: SimpleQueue[None] = SimpleQueue()
 
     def produce() -> None:
-        get_runtime_context().work_in_this_thread()
+        if api.is_initialized():  # a small plan needs no node
+            get_runtime_context().work_in_this_thread()
         try:
             for index, item in enumerate(items):
                 if index >= count:

@@ -28,7 +28,7 @@ from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.json_inference import JsonInference
 from zmesh.data._engine.formats.parquet import ParquetSource
-from zmesh.data._engine.formats.paths import File, PartitioningLike, as_endings, list_files, shuffle_files
+from zmesh.data._engine.formats.paths import File, PartitioningLike, as_endings, list_files, local_bytes, shuffle_files
 from zmesh.data._engine.formats.sql import read_query
 from zmesh.data._engine.operators import columns
 from zmesh.data._engine.operators.operations import Inspect
@@ -189,6 +189,7 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
             converts_objects=False,
             is_uneven=not all(table.schema.equals(tables[0].schema) for table in tables),
             is_numeric=lambda: all(blocks.is_numeric(table.schema) for table in tables),
+            local_bytes=lambda: sum(map(allocators.size_of, tables)),
         )
     )
     if wanted:
@@ -261,6 +262,7 @@ def _from_range(name: str, column: str, n: int, size: int, make: Callable[..., A
             names=[column],
             converts_objects=name == "from_torch",
             is_uneven=name == "from_torch",
+            local_bytes=None if name == "from_torch" else lambda: n * size,
         )
     )
 
@@ -499,6 +501,7 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
         is_numeric=source.is_numeric,
         find_names=lambda: source.schema().names,
         decoded=None if source.is_schema_given else decoded,
+        local_bytes=partial(local_bytes, source.files),
     )
     return replace(read, narrow=narrow, prune=prune) if may_narrow else read
 
@@ -564,6 +567,7 @@ def _read_files(
         lambda: [file.path for file in found],
         converts_objects=converts_objects,
         is_uneven=name == "read_json" or len({frozenset(file.extra) for file in found}) > 1,
+        local_bytes=partial(local_bytes, found) if name in ("read_text", "read_json", "read_numpy") else None,
     )
     return recipes.with_listing(_with_read_options(node, options), found, ordered)
 
@@ -581,6 +585,7 @@ def _inferred_node(
         find_names=inference.find_names,
         inference=inference,
         guess=partial(inference.guess, columns=columns),
+        local_bytes=inference.local_bytes,
     )
 
 

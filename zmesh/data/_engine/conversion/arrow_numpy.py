@@ -1,4 +1,4 @@
-"""Converts numbers and booleans between Arrow and NumPy without importing pandas.
+"""Converts numbers, booleans and a few strings between Arrow and NumPy without importing pandas.
 
 pyarrow's own conversions import pandas if it is installed, only to check whether a value has one of its types. That
 costs 35 MB, which a purely numeric plan can save. All other values are passed to pyarrow; see `dependencies.py`.
@@ -6,6 +6,7 @@ costs 35 MB, which a purely numeric plan can save. All other values are passed t
 Source: https://arrow.apache.org/docs/format/Columnar.html
 """
 
+import itertools
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ import pyarrow as pa
 NUMBERS = ("i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f2", "f4", "f8")
 TYPES = {dtype: pa.from_numpy_dtype(dtype) for dtype in map(np.dtype, NUMBERS)}  # {NumPy dtype: Arrow type}
 DTYPES = {kind.id: dtype for dtype, kind in TYPES.items()}  # {ID of an Arrow type: NumPy dtype}
+TEXTS_MAX, TEXT_LENGTH_MAX = 256, 1 << 20  # pyarrow is faster for more strings, or for more characters in all
 _PYTHON_DTYPES: dict[type[Any], str] = {bool: "?", int: "i8", float: "f8"}
 
 
@@ -54,11 +56,13 @@ def to_numpy(cells: pa.Array) -> Any:
 
 
 def _from_list(values: list[Any]) -> pa.Array | None:
-    """Convert numbers or booleans of a single type, with None as null. Return None for any other list."""
+    """Convert numbers, booleans or texts of one type, with None as null. Return None for any other list."""
     first = next((value for value in values if value is not None), None)
     if first is None:
         return pa.nulls(len(values))
     kind = type(first)
+    if kind in (str, bytes):
+        return _from_texts(values, kind)
     if kind not in _PYTHON_DTYPES and not issubclass(kind, np.number):
         return None
     kinds = set(map(type, values))
@@ -74,6 +78,16 @@ def _from_list(values: list[Any]) -> pa.Array | None:
         return _from_numpy(np.fromiter(values, _PYTHON_DTYPES[kind], len(values)), validity)
     except OverflowError:
         return None
+
+
+def _from_texts(values: list[Any], kind: type[Any]) -> pa.Array | None:
+    """Convert a few strings or byte strings without nulls, such as options. Return None for any other list."""
+    if len(values) > TEXTS_MAX or set(map(type, values)) != {kind} or sum(map(len, values)) > TEXT_LENGTH_MAX:
+        return None
+    encoded = [value.encode() for value in values] if kind is str else values
+    offsets = np.array([0, *itertools.accumulate(map(len, encoded))], np.int32)
+    buffers = [None, pa.py_buffer(offsets), pa.py_buffer(b"".join(encoded))]
+    return pa.Array.from_buffers(pa.string() if kind is str else pa.binary(), len(values), buffers)
 
 
 def _from_numpy(values: Any, validity: pa.Buffer | None = None) -> pa.Array | None:

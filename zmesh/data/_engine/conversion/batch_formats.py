@@ -25,6 +25,7 @@ from zmesh.data._engine.tables.blocks import (
 )
 
 BATCH_FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
+ROWS_AT_ONCE = 256  # dicts that are built together; more would leave the cache
 BLOCK_FORMAT = "block"  # internal: the table in the engine's own representation
 
 
@@ -209,8 +210,17 @@ def to_rows(table: Table) -> Iterator[dict[str, Any]]:
 
 def rows_from_cells(table: Table, columns: Sequence[Any]) -> Iterator[dict[str, Any]]:
     """Return the rows of a table, given `column_to_cells` of each column."""
-    values = zip(*columns, strict=True) if columns else itertools.repeat((), len(table))
-    return map(dict, map(zip, itertools.repeat(table.column_names), values))
+    names = table.column_names
+    blank = dict.fromkeys(names)
+
+    def rows_from(start: int) -> list[dict[str, Any]]:
+        rows = [blank.copy() for _ in range(min(ROWS_AT_ONCE, len(table) - start))]
+        for name, cells in zip(names, columns, strict=True):  # twice as fast as `dict(zip(names, values))`
+            for row, cell in zip(rows, cells[start : start + ROWS_AT_ONCE], strict=True):
+                row[name] = cell
+        return rows
+
+    return itertools.chain.from_iterable(map(rows_from, range(0, len(table), ROWS_AT_ONCE)))
 
 
 def check_batch_format(batch_format: Any) -> None:

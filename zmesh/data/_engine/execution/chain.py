@@ -11,7 +11,7 @@ import itertools
 import math
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -46,6 +46,7 @@ from zmesh.data._engine.operators.steps import (
 )
 from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.pieces import Block, LazyTable
+from zmesh.exceptions import SchemaError
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
@@ -73,6 +74,20 @@ class TaskResult:
     fallbacks: Sequence[tuple[str, str]] = ()
     leftovers: Sequence[Leftover] = ()
     files: Sequence[FileStart] = ()
+
+
+def check_divisions(seen: dict[tuple[int, str], bool], result: TaskResult) -> None:
+    """Add the divisions of a task to those of its pipeline; see `record_division`.
+
+    Raises:
+        SchemaError: A division has dropped remainders in one block and kept them in another.
+    """
+    for step, expression, is_truncated in result.divisions:
+        if seen.setdefault((step, expression), is_truncated) != is_truncated:
+            raise SchemaError(
+                f"{expression} divides integers in some blocks, which drops the remainder, and floats in "
+                'others; use cast("float64") on the column before dividing, or // to round down everywhere'
+            )
 
 
 class _BufferedTable(NamedTuple):
@@ -205,17 +220,19 @@ def run_chain(
     rows_max: int | None,
     *,
     keeps: bool = False,
+    store: Callable[[Table], Block] | None = None,
 ) -> Any:
     """Run steps over tables, and return the last block and a `TaskResult`. Earlier blocks are stored.
 
     Args:
         rows_max: Stop after this many rows.
         keeps: Store the last block too, and return None in its place.
+        store: Stores a block. By default it is put into the object store.
     """
     started_at = time.perf_counter()
     indices = range(len(steps)) if task.steps is None else task.steps
     source = _ChainInput(tables, steps[indices.start : indices.stop], task, rows_max)
-    store = partial(_store_replicated, has_one_host=task.has_one_host)
+    store = store or partial(_store_replicated, has_one_host=task.has_one_host)
     if task.cutoff_s is not None:
         source.cutoff = Cutoff(task.cutoff_s, task.block_bytes, store, lambda: source.output_bytes)
     gates: list[Gate] = []

@@ -86,21 +86,31 @@ class Gate:
     def calls(self, run: GroupRun) -> Iterator[int]:
         """Yield the index of each call to make. The time until the next request counts as its duration."""
         cutoff = self._cutoff
-        for index in range(run.count):
-            if self._recent_s >= cutoff.after_s and not cutoff.is_reached:
+        counted = 0  # the calls of this run that `_recent_calls` includes
+        counted_until_s = began_s = now_s = perf_counter()
+        deadline_s = now_s + cutoff.after_s - self._recent_s
+        for index in range(run.count):  # this loop is a large part of the time of a cheap function
+            if now_s >= deadline_s and not cutoff.is_reached:
+                self._count(index - counted, now_s - counted_until_s, now_s - began_s)
                 self._judge(size_of(run.table) / run.count)
+                counted, counted_until_s = index, perf_counter()
+                now_s, deadline_s = counted_until_s, counted_until_s + cutoff.after_s
             if cutoff.is_reached:
                 self._next_row += run.places[index]
                 self._keep(run.table.slice(run.places[index]))
                 if self._takes_groups:
                     self._group_rows += [end - start for start, end in itertools.pairwise(run.places[index:])]
                 return
-            began_s = perf_counter()
             yield index
-            self._last_s = perf_counter() - began_s
-            self._recent_s += self._last_s
-            self._recent_calls += 1
+            began_s, now_s = now_s, perf_counter()
+        self._count(run.count - counted, now_s - counted_until_s, now_s - began_s)
         self._next_row += len(run)
+
+    def _count(self, calls: int, seconds: float, last_s: float) -> None:
+        if calls:
+            self._recent_calls += calls
+            self._recent_s += seconds
+            self._last_s = last_s
 
     def leftover(self) -> Leftover:
         """Store the rows that were kept, and describe them."""

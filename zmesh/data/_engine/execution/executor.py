@@ -12,11 +12,14 @@ import pyarrow as pa
 
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.base.task_context import TaskContext, collect_diagnostics
+from zmesh.data._engine.execution import in_process
 from zmesh.data._engine.execution.dependencies import modules_to_preload
 from zmesh.data._engine.execution.pipeline import Pipeline
+from zmesh.data._engine.execution.report import RunStats
 from zmesh.data._engine.execution.settings import (
     RunSettings,
 )
+from zmesh.data._engine.formats import sent_files
 from zmesh.data._engine.formats.inference import SchemaInference, scan_results
 from zmesh.data._engine.operators import exchange
 from zmesh.data._engine.operators.columns import identity, with_nulls
@@ -68,6 +71,42 @@ def execute(
     yield from _execute(node, settings, rows_max, retains_blocks=retains_blocks)
 
 
+def execute_in_process(node: Node, report: RunStats, rows_max: int | None = None) -> list[Block] | None:
+    """Execute a small plan in this process, or return None if it needs the mesh. The blocks have no refs."""
+    if not in_process.qualifies(node):
+        return None
+    settings = in_process.ProcessSettings(report)
+    try:
+        with sent_files.reading_in_place():
+            blocks = list(execute(node, settings, rows_max))
+        if sum(block.bytes for block in blocks) > settings.budget_bytes:
+            raise in_process.TooLargeError
+    except Exception:  # unless the plan was too large, the error recurs on the mesh
+        report.operators, report.skipped = [], {}
+        return None
+    report.is_in_process = True
+    return blocks
+
+
+def finish_in_process(node: Node, inputs: list[Block], report: RunStats) -> Iterator[Block]:
+    """Apply the last step of a plan to the result of `execute_in_process` for its input. It may have side effects."""
+    assert isinstance(node, Apply)
+    chain = Chain((node.step,), Resources())
+    try:
+        yield from in_process.run_pieces(map(Piece.of, inputs), chain, in_process.ProcessSettings(report), None, None)
+    finally:
+        report.end()
+
+
+def _run_chains(
+    pieces: Iterator[Piece], chains: list[Chain], settings: RunSettings, rows_max: int | None, source: Read | None
+) -> Iterator[Block]:
+    if settings.is_in_process:
+        (chain,) = chains  # only task options separate chains
+        return in_process.run_pieces(pieces, chain, settings, rows_max, source)
+    return Pipeline(pieces, chains, settings, rows_max, source).blocks()
+
+
 def _materialize_small(settings: RunSettings, node: Node) -> Materialized | None:
     """Return the result of a plan, or None as soon as it exceeds one partition."""
     blocks, size, skipped = [], 0, {**settings.report.skipped}
@@ -107,7 +146,7 @@ def _execute(
         yield from _execute_limit(node, settings)
     else:
         source, chains = fuse(node, settings.cpus)
-        settings.modules = max(settings.modules, modules_to_preload(source, chains), key=len)
+        _choose_modules(source, chains, settings)
         sizes = _size_hints(chains, settings, allow_few_blocks)
         if isinstance(source, Read) and source.guess is not None and rows_max is None and not has_udf_expression(node):
             speculated = _run_speculatively(source, chains, settings, sizes, retains_blocks or allow_few_blocks)
@@ -129,7 +168,12 @@ def _execute(
                     pieces = itertools.chain([piece], pieces)
                     break
                 yield piece.blocks[0]
-        yield from Pipeline(pieces, chains, settings, rows_max, source if isinstance(source, Read) else None).blocks()
+        yield from _run_chains(pieces, chains, settings, rows_max, source if isinstance(source, Read) else None)
+
+
+def _choose_modules(source: Node, chains: list[Chain], settings: RunSettings) -> None:
+    if not settings.is_in_process:
+        settings.modules = max(settings.modules, modules_to_preload(source, chains), key=len)
 
 
 def _run_speculatively(
@@ -143,7 +187,7 @@ def _run_speculatively(
     steps = [step for chain in chains for step in chain.steps]
     retains_blocks = retains_blocks or any(step.reduces for step in steps)
     may_write = not retains_blocks and any(step.whole for step in steps)
-    if source.guess is None or may_write or any(step.is_udf for step in steps):
+    if source.guess is None or settings.is_in_process or may_write or any(step.is_udf for step in steps):
         return None
     pieces = source.guess(sizes)
     if pieces is None:
@@ -262,7 +306,7 @@ def _join_pieces(node: JoinNode, settings: RunSettings) -> Iterator[Piece]:
         fits = small and len(small[0].schema) and sum(block.bytes for block in small) <= settings.part_bytes
         if fits and streamed_joins.is_worth_streaming(node.inputs[side], sum(block.rows for block in small)):
             source, chains = fuse(node.inputs[side], settings.cpus)
-            settings.modules = max(settings.modules, modules_to_preload(source, chains), key=len)
+            _choose_modules(source, chains, settings)
             for piece in _source_pieces(source, settings, _size_hints(chains, settings, True)):
                 yield streamed_joins.joined_piece(piece, chains[0].steps, joining, side, small)
             return
@@ -274,14 +318,18 @@ def _infer_schema(node: Read, inference: SchemaInference, settings: RunSettings,
     """Complete the schema inference of a source, unless an earlier execution has."""
     chains = [Chain((Step(f"{node.name}: columns", identity),), Resources())]
     inference.refresh()
+    if inference.is_complete:
+        return
+    version = inference.version()
     while scans := inference.pending_scans(sizes):
-        if inference.is_small:
+        if inference.is_small or settings.is_in_process:
             with collect_diagnostics():
                 tables = [table for piece in scans for table in piece.load()]
         else:
             pipeline = Pipeline(iter(scans), chains, settings, None, node, may_skip=False, keeps_order=True)
             tables = [block.table() for block in pipeline.blocks()]
         inference.add_results(scan_results(tables))
+    inference.remember(version)
 
 
 def _execute_union(node: Union, settings: RunSettings, rows_max: int | None, retains_blocks: bool) -> Iterator[Block]:
@@ -294,7 +342,7 @@ def _execute_union(node: Union, settings: RunSettings, rows_max: int | None, ret
         lacks_columns = functools.partial(_lacks_columns, {*types})
         with closing(_execute(child, settings, rows_max, retains_blocks=retains_blocks)) as source:
             for is_lacking, run in itertools.groupby(source, lacks_columns):
-                for block in Pipeline(map(Piece.of, run), chains, settings, None, None).blocks() if is_lacking else run:
+                for block in _run_chains(map(Piece.of, run), chains, settings, None, None) if is_lacking else run:
                     types |= {field.name: field.type for field in block.schema if block.rows}
                     yield block
 

@@ -9,7 +9,7 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.data._engine.base.aliases import SkippedRecord
 from zmesh.data._engine.base.task_context import TaskContext
-from zmesh.data._engine.execution.chain import TaskResult
+from zmesh.data._engine.execution.chain import TaskResult, check_divisions
 from zmesh.data._engine.execution.handover import CUTOFF_S, Handover
 from zmesh.data._engine.execution.missing_columns import ColumnTracker
 from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, OperatorStats
@@ -36,7 +36,6 @@ from zmesh.exceptions import (
     ActorError,
     MeshError,
     RemoteTraceback,
-    SchemaError,
     StoreFullError,
     TaskError,
     WorkerDiedError,
@@ -116,10 +115,8 @@ class Pipeline:
         self._has_row_limit = rows_max is not None  # a finished block may suffice, so yield it before submitting more
         self._calls: dict[Any, tuple[Any, Assignment]] = {}  # {ref of a TaskResult: (ref of its block, assignment)}
         self._divisions: dict[tuple[int, str], bool] = {}  # see record_division
-        self._stats = [OperatorStats(chain.name) for chain in chains]
-        # The first tasks also read the source. Names such as "read" and "read_csv: columns" already say so.
-        if source is not None and not chains[0].name.startswith("read"):
-            self._stats[0].name = f"{source.name} -> {chains[0].name}"
+        self._stats = [OperatorStats.of_chain(chains[0].name, self._source_name)]
+        self._stats += [OperatorStats(chain.name) for chain in chains[1:]]
         self._is_in_report = False
 
     def blocks(self) -> Iterator[Block]:
@@ -281,7 +278,7 @@ class Pipeline:
             del self._calls[ref]
             self._finished_source_tasks += not (assignment.stage or assignment.handover)
             self._workers[assignment.stage].done(ref, result)
-            self._check_divisions(result)
+            check_divisions(self._divisions, result)
             self._columns[assignment.stage].add(result.columns)
             for row, record in result.skipped:
                 self._settings.report.skipped[id(self), assignment.stage, assignment.number, row, *record.values()] = (
@@ -306,15 +303,6 @@ class Pipeline:
                 handover = Handover(steps, result.files, self._settings.block_bytes, assignment.part + 1)
             finished = self._scheduler.done(assignment, outputs, result.rest, leftovers, handover)
             self._stats[assignment.stage].add(result, finished)
-
-    def _check_divisions(self, result: TaskResult) -> None:
-        """Raise a SchemaError if a division has dropped remainders in one block and kept them in another."""
-        for step, expression, is_truncated in result.divisions:
-            if self._divisions.setdefault((step, expression), is_truncated) != is_truncated:
-                raise SchemaError(
-                    f"{expression} divides integers in some blocks, which drops the remainder, and floats in "
-                    'others; use cast("float64") on the column before dividing, or // to round down everywhere'
-                )
 
     def _file_of(self, assignment: Assignment) -> str:
         """Return the file or other origin of a task's input, or "" if only the name of the source is known."""

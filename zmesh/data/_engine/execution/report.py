@@ -46,6 +46,11 @@ class OperatorStats:
     parts: list[int] = field(default_factory=list)
     fallbacks: dict[str, str] = field(default_factory=dict)
 
+    @classmethod
+    def of_chain(cls, name: str, source: str) -> "OperatorStats":
+        """Return the totals of a chain that reads a source. Names such as "read_csv: columns" already say so."""
+        return cls(f"{source} -> {name}" if source and not name.startswith("read") else name)
+
     def add(self, result: TaskResult, blocks: Sequence[Block]) -> None:
         """Add the result of a task, and the output blocks that are finished with it."""
         self.tasks += 1
@@ -81,6 +86,7 @@ class RunStats:
     Attributes:
         name: The name of the dataset, or "".
         show_progress: Show a status line on the terminal.
+        is_in_process: The calling process has done the work of the tasks.
         skipped: The error records, keyed by piece and content, because several tasks of a piece may report the same
             one.
     """
@@ -90,6 +96,7 @@ class RunStats:
     began: float = field(default_factory=time.monotonic)
     ended: float | None = None
     show_progress: bool = False
+    is_in_process: bool = False
     skipped: dict[Any, SkippedRecord] = field(default_factory=dict)
     _last: float = field(default_factory=time.monotonic)  # when the display was last refreshed
     _status: StatusLine | None = None
@@ -122,7 +129,7 @@ class RunStats:
         self.hide()
         for stats in self.operators:
             stats.running = stats.waiting = 0
-        if self.ended - self.began > REFRESH_INTERVAL_S:
+        if self.ended - self.began > REFRESH_INTERVAL_S and not self.is_in_process:
             self._publish_metrics()
         if self.skipped:
             first = next(iter(self.skipped.values()))
@@ -155,4 +162,5 @@ class RunStats:
             if stats.tasks
         ]
         seconds = (self.ended or time.monotonic()) - self.began
-        return "\n\n".join([*paragraphs, f"Dataset{self.name and f' {self.name}'}: {seconds:.3f} s"])
+        place = ", in the calling process" if self.is_in_process else ""
+        return "\n\n".join([*paragraphs, f"Dataset{self.name and f' {self.name}'}: {seconds:.3f} s{place}"])

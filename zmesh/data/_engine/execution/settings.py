@@ -48,7 +48,10 @@ class RunSettings:
         report: The statistics of the execution.
         task_cpus: The most CPUs that any task of the plan, or downstream of it, requests.
         modules: The modules to preload in workers, for the part of the plan examined so far.
+        is_in_process: The calling process does the work of the tasks; see `in_process.py`.
     """
+
+    is_in_process = False
 
     def __init__(
         self, report: RunStats | None = None, *, readers: int = 0, stop: threading.Event | None = None

@@ -73,6 +73,9 @@ def _member(form: Format, file: File, span: Span) -> _Member:
 
 
 def _runs(form: Format, group: Sequence[tuple[File, Span]]) -> Iterator[list[_Member]]:
+    if len(group) == 1:  # there is nothing to bundle it with
+        yield [_Member(*group[0])]
+        return
     for key, run in itertools.groupby((_member(form, file, span) for file, span in group), lambda member: member.key):
         rest = iter(run)
         while members := list(itertools.islice(rest, FILES_MAX if key else 1)):

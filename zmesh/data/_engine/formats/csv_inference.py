@@ -101,6 +101,7 @@ class CsvInference(SchemaInference):
     """The dialects of CSV files and one schema for all of them."""
 
     kind = "csv"
+    result_names = ("_dialects", "_scans", "_is_scanned", "_plan")
 
     def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
         super().__init__(found, ordered, wanted)

@@ -24,6 +24,7 @@ class JsonInference(SchemaInference):
     """One schema for all rows of JSON files."""
 
     kind = "json"
+    result_names = ("bundling", "_types", "_layouts", "_plan")
 
     def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
         super().__init__(found, ordered, wanted)

@@ -57,6 +57,7 @@ _TABLE_FORMATS = {
     r"/\.hoodie/": "Hudi",
     r"/metadata/[^/]*\.metadata\.json$": "Iceberg",
 }
+LOCAL_BYTES_MAX, LOCAL_FILES_MAX = 8 << 20, 100  # the largest input that a program reads faster than its tasks
 _NETWORK_ERRORS = (errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
 
 
@@ -195,6 +196,16 @@ def refresh_files(files: Sequence[File]) -> list[File]:
         return file if is_current else replace(file, size=status.st_size, mtime_ns=status.st_mtime_ns)
 
     return [current(file) if file.is_mounted else file for file in files]
+
+
+def are_few_local_files(files: Sequence[File]) -> bool:
+    """Return whether this process can quickly read files twice. A pipe or a device has the size 0."""
+    return len(files) <= LOCAL_FILES_MAX and all(type(file) is File and file.is_mounted and file.size for file in files)
+
+
+def local_bytes(files: Sequence[File]) -> int | None:
+    """Return `Read.local_bytes` for a source of these files."""
+    return sum(file.size for file in refresh_files(files)) if are_few_local_files(files) else None
 
 
 def current_infos(files: Sequence[File]) -> list[Any]:

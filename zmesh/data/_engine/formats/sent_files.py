@@ -14,6 +14,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterable, Sequence
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -27,6 +28,7 @@ from zmesh.runtime_context import get_runtime_context
 SENT_BYTES_MAX, SENT_FILES_MAX = 64 << 20, 1000  # the largest source that is sent to other hosts
 MTIME_RESOLUTION_S = 2.0  # some tools and file systems round the time of a copy
 
+_reads_in_place = ContextVar("reads_in_place", default=False)
 _lock = threading.Lock()
 # The (ref, digest) of the files that were stored last, oldest first, by (size, job, path, inode number, ctime).
 _stored: dict[tuple[int, str, str, int, int], tuple[Any, bytes]] = {}
@@ -102,7 +104,17 @@ def may_be_sent(sizes: Sequence[int]) -> bool:
 
 def has_other_hosts() -> bool:
     """Return whether tasks may run on other hosts."""
-    return api.is_initialized() and internal.may_use_other_hosts()
+    return not is_reading_in_place() and api.is_initialized() and internal.may_use_other_hosts()
+
+
+def is_reading_in_place() -> bool:
+    """Return whether this thread is within `reading_in_place`."""
+    return _reads_in_place.get()
+
+
+def reading_in_place() -> contextlib.AbstractContextManager[object]:
+    """Return a context in which sources prepare their files for this process, and so send nothing."""
+    return _reads_in_place.set(True)
 
 
 def capture_source(sizes: Iterable[tuple[str, int]]) -> dict[str, Original | None]:

@@ -8,9 +8,9 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from operator import itemgetter
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from zmesh.data._engine.base.aliases import Frame, Table
@@ -411,20 +411,14 @@ class RowStep(UdfStep):
         row = task.start
         for table in tables:
             source = RowInput(table)
-            outputs = self._outputs(self.invocations(self._rows(source, table)), task, row)
+            outputs = self._outputs(source, table, task, row)
             row += len(table)
             if self.kind == FILTER:
-                kept = [bool(output) for output in outputs]
+                kept = np.fromiter(map(bool, outputs), bool)
                 called = table if len(kept) == len(table) else table.slice(0, len(kept))
-                yield called if all(kept) else called.filter(arrow_numpy.array(kept))
+                yield called if kept.all() else called.filter(arrow_numpy.array(kept))
             else:
                 yield from self._tables(source, outputs, task.block_bytes / GROWTH)  # as dicts, rows are much larger
-
-    def _rows(self, source: RowInput, table: Table) -> Iterable[Any]:
-        if self.gate is None:
-            return source.rows
-        indices = self.gate.calls(GroupRun(table, range(len(table) + 1)))
-        return map(itemgetter(1), zip(indices, source.rows, strict=False))
 
     def _tables(self, source: RowInput, rows: Iterator[Any], target_bytes: float) -> Iterator[Table]:
         """Yield rows as tables of about `target_bytes`. Row sizes are sampled at growing intervals."""
@@ -444,18 +438,39 @@ class RowStep(UdfStep):
         if buffered:
             yield source.to_table(buffered, self.name)
 
-    def _outputs(self, calls: Iterator[tuple[Any, Callable[[], Any]]], task: TaskContext, first: int) -> Iterator[Any]:
+    def _outputs(self, source: RowInput, table: Table, task: TaskContext, first: int) -> Iterator[Any]:
         """Yield the function's output rows for a table or, for a filter, whether each row is kept."""
-        for row, (item, call) in enumerate(calls, first):
+        indices = range(len(table)) if self.gate is None else self.gate.calls(GroupRun(table, range(len(table) + 1)))
+        function, rows = self._row_function(source.rows)
+        is_filter, is_flat = self.kind == FILTER, self.kind == FLAT_MAP
+        for index, item in zip(indices, rows, strict=False):
             try:
-                if self.kind == FLAT_MAP:
-                    yield from map(_copied, _checked_rows(call()))
+                if is_filter:
+                    yield function(item)
+                elif is_flat:
+                    yield from map(_copied, _checked_rows(function(item)))
                 else:
-                    yield _copied(call())
+                    output = function(item)
+                    yield output.copy() if type(output) is dict else _copied(output)
             except Exception as error:
-                self.fail(error, task, row, item)
-                if self.kind == FILTER:
+                self.fail(error, task, first + index, item)
+                if is_filter:
                     yield False
+
+    def _row_function(self, rows: Iterator[Any]) -> tuple[Callable[[Any], Any], Iterator[Any]]:
+        """Return a function that gives the result for the row that was taken last, and the rows to take."""
+        if self._is_async:
+            results: deque[Callable[[], Any]] = deque()
+
+            def started() -> Iterator[Any]:
+                for item, call in self.invocations(rows):
+                    results.append(call)
+                    yield item
+
+            return lambda item: results.popleft()(), started()
+        if self.args or self.kwargs:
+            return lambda item: self.function(item, *self.args, **self.kwargs), rows
+        return self.function, rows
 
 
 def gathers_after(previous: Step | None, step: Step) -> bool:

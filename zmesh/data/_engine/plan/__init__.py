@@ -77,6 +77,8 @@ class Read:
         find_names: Returns the column names if that takes no run, as from footers.
         is_uneven: Its tables may differ in their columns or types.
         decoded: Returns a source that may have the values of unordered categories in their place.
+        local_bytes: Returns the size of an input in memory or in a few mounted files. The result, or the attribute, is
+            None for any other input, or if reading runs user code.
     """
 
     name: str
@@ -94,6 +96,9 @@ class Read:
     find_names: Callable[[], Names] | None = None
     is_uneven: bool = False
     decoded: "Callable[[], Read] | None" = None
+    local_bytes: Callable[[], int | None] | None = None
+
+    __zmesh_unhashed__ = ("local_bytes",)
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
 """The units of data flow: a `Block` is rows in the object store, and a `Piece` is the input of one task."""
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -41,7 +41,7 @@ class Block:
     """A range of rows of a table in the object store. Several blocks may be views of the same table.
 
     Attributes:
-        ref: The object ref of the table.
+        ref: The object ref of the table, or the table itself if the plan has run in this process.
         rows, bytes: The size of this range.
         schema: The schema of the table.
         start: The first row of the range.
@@ -87,7 +87,7 @@ class Block:
 
     def table(self) -> Table:
         """Return the rows, as views of the store."""
-        return self.span.read(api.get(self.ref))
+        return self.span.read(self.ref if isinstance(self.ref, pa.Table) else api.get(self.ref))
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,15 +157,15 @@ class SizeHints:
     min_bytes: int = 0
 
 
-def check_block_types(blocks: Iterator[Block]) -> Iterator[Block]:
-    """Yield the blocks of a generator, check the types of their flat columns, and close the generator.
+def check_block_types(blocks: Iterable[Block]) -> Iterator[Block]:
+    """Yield the blocks of a list or generator, check the types of their flat columns, and close the generator.
 
     Raises:
         SchemaError: The type of a column is incompatible with that in an earlier block.
     """
     kinds: dict[str, tuple[Any, str]] = {}  # {column: (its common type so far, the origin of that type)}
     last_schema = None
-    with closing(blocks):  # type: ignore[type-var]  # it is a generator
+    with closing(blocks) if isinstance(blocks, Generator) else nullcontext():
         for block in blocks:
             if block.rows and (last_schema is None or not block.schema.equals(last_schema)):
                 last_schema = block.schema
