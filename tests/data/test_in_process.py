@@ -161,7 +161,8 @@ def test_a_small_file_is_parsed_once_until_it_changes(save, monkeypatch):
     path = save("a,b\n1,2\n3,4\n")
     rows = data.read_csv(path)
     assert (rows.sum("a"), rows.max("a"), data.read_csv(path).min("a"), len(reads)) == (4, 3, 1, 1)
-    rows.to_pandas().loc[0, "a"] = 9
+    frame = rows.to_pandas()
+    frame.loc[0, "a"] = 9
     assert (rows.sum("b"), rows.take(1)) == (6, [{"a": 1, "b": 2}])
     assert data.read_csv(path, include_paths=True).take(1) == [{"a": 1, "b": 2, "path": str(path)}]
     save("a,b\n5,2\n3,4\n")

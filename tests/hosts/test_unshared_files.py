@@ -45,10 +45,11 @@ def run(request, cluster):
         cluster.up(0, 1, "--num-cpus", "0")
         variables = {}
 
-    def run(code):
+    def run(code, *, in_process=False):
         command = [sys.executable, "-c", PREAMBLE + SETUP + code]
         unfenced = {"ZMESH_PER_HOST": "/"} if "write_there" in code else {}  # or the host's own files are hidden
-        options = {"env": variables | unfenced, "cwd": cluster.hosts.home(0), "stdin": subprocess.DEVNULL}
+        on_mesh = {"ZMESH_DATA_ON_MESH": "0" if in_process else "1"}  # small files stand for large ones
+        options = {"env": variables | unfenced | on_mesh, "cwd": cluster.hosts.home(0), "stdin": subprocess.DEVNULL}
         done = cluster.hosts.run(0, command, timeout=200, **options)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout.splitlines()[-1]), done.stderr
@@ -109,6 +110,20 @@ print(json.dumps([small, large]))
     assert "is older on the host host-1" in older
     assert "has another size on the host host-1" in other_size
     assert "is missing on the host host-1" in missing
+
+
+def test_a_small_plan_uses_the_programs_files_in_place(run):
+    code = """
+from zmesh.data._engine.formats import sent_files
+
+(own / "here.csv").write_text("n\\n1\\n")
+zmesh.get(write_there.remote(own / "here.csv", "n\\n2\\n"))
+sent_files.capture_source = None
+rows = zmesh.data.read_csv(own / "here.csv")
+rows.write_parquet(own / "small")
+print(json.dumps([zmesh.data.read_parquet(own / "small").sum("n"), len(os.listdir(own / "small")), rows.stats()[-15:]]))
+"""
+    assert run(code, in_process=True)[0] == [1, 1, "calling process"]
 
 
 def test_a_dataset_that_runs_on_another_host_reads_the_programs_files(run):

@@ -7,7 +7,7 @@ discarded and the mesh runs the plan, and reports the error in its usual form.
 
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from zmesh._api import functions as api
@@ -15,7 +15,7 @@ from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.execution.chain import check_divisions, run_chain
 from zmesh.data._engine.execution.missing_columns import ColumnTracker
 from zmesh.data._engine.execution.report import OperatorStats, RunStats
-from zmesh.data._engine.execution.settings import RunSettings
+from zmesh.data._engine.execution.settings import RunSettings, checked_limits
 from zmesh.data._engine.formats.paths import LOCAL_BYTES_MAX
 from zmesh.data._engine.operators import exchange
 from zmesh.data._engine.operators.options import Resources
@@ -42,7 +42,7 @@ class ProcessSettings(RunSettings):
 
     def __init__(self, report: RunStats) -> None:
         context = DataContext.get_current()
-        store_bytes = context.execution_options.resource_limits.object_store_memory
+        store_bytes = checked_limits(context).object_store_memory
         limits = MEMORY_BYTES_MAX, context.target_max_block_size, store_bytes and store_bytes // 2
         self.block_bytes = self.part_bytes = self.budget_bytes = int(min(filter(None, limits)))
         self.largest_bytes = self.block_bytes
@@ -78,7 +78,8 @@ def _is_built_in(node: Node) -> bool:
         return not (node.step.is_udf or node.step.whole) and node.resources == Resources()
     if not isinstance(node, Exchange):
         return True
-    function, arguments = getattr(node.function, "func", None), getattr(node.function, "args", ())
+    function = getattr(node.function, "func", None)
+    arguments: Sequence[Any] = getattr(node.function, "args", ())
     if function is exchange.aggregate:
         return all(aggregation.kind != "python" for aggregation in arguments[1])
     has_changing_seed = any(isinstance(argument, RandomSeedConfig) for argument in arguments)

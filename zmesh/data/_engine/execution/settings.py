@@ -18,7 +18,7 @@ from zmesh.data._engine.execution.report import REFRESH_INTERVAL_S, RunStats
 from zmesh.data._engine.tables.pieces import (
     SLACK,
 )
-from zmesh.data.context import DataContext
+from zmesh.data.context import DataContext, ExecutionResources
 from zmesh.runtime_context import get_runtime_context
 
 POLARS_THREADS = "POLARS_MAX_THREADS"
@@ -60,12 +60,7 @@ class RunSettings:
         self.readers, self.is_followed = readers, readers > 0 or stop is not None
         context = DataContext.get_current()
         resources = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
-        limits = context.execution_options.resource_limits
-        if limits.gpu not in (None, math.inf):
-            warn(
-                "data.ignored_option",
-                "ExecutionResources.gpu has no effect: actors get the GPUs that map_batches requests",
-            )
+        limits = checked_limits(context)
         self.cpus = max(1, int(min(resources.get("CPU", 1), limits.cpu or math.inf)))
         self._node_cpus, self._has_fixed_budget = internal.node_cpus(), bool(limits.object_store_memory)
         self._cpus_limit = limits.cpu or math.inf
@@ -169,6 +164,16 @@ class RunSettings:
         if self._stop is not None and self._stop.is_set():
             raise CancelledError
         return ready
+
+
+def checked_limits(context: DataContext) -> ExecutionResources:
+    """Return the resource limits of a context, and warn about one that has no effect."""
+    limits = context.execution_options.resource_limits
+    if limits.gpu not in (None, math.inf):
+        warn(
+            "data.ignored_option", "ExecutionResources.gpu has no effect: actors get the GPUs that map_batches requests"
+        )
+    return limits
 
 
 @functools.lru_cache(maxsize=1)
