@@ -1,7 +1,7 @@
 """When a task whose wait has timed out reclaims its CPU."""
 
 from tests.core.roles.client_harness import CPU, NODE, D, N, Worker
-from zmesh._core.roles.blocking import BLOCK_AFTER_S, POLLING_S
+from zmesh._core.roles.blocking import BLOCK_AFTER_S, CALL_WAIT_S, POLLING_S
 from zmesh._wire import messages as m
 
 
@@ -19,6 +19,9 @@ def timed_out_worker(*, has_child):
         worker.core.submission.submit(worker.core.new_spec(D, "child", CPU), b"x", None, 1, 0)
     worker.core.blocking.begin(0)
     worker.pass_time(BLOCK_AFTER_S)
+    if not has_child:
+        assert transitions(worker) == []
+        worker.pass_time(CALL_WAIT_S)
     assert transitions(worker) == [m.Blocked()]
     worker.core.blocking.timed_out(worker.now)
     return worker

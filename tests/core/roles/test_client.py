@@ -9,7 +9,7 @@ import pytest
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker, describe, died
 from zmesh._core.effects import Connect, Disconnect, Exit, Interrupt, Recycle, Resolved, Show, Warn
 from zmesh._core.records import LEASED, NOT_STARTED, Entry, Inputs, Task
-from zmesh._core.roles.blocking import BLOCK_AFTER_S
+from zmesh._core.roles.blocking import CALL_WAIT_S
 from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.tasks.thief import LINKS_MAX
@@ -634,7 +634,7 @@ def test_blocked_task_returns_queued_tasks_and_releases_its_cpu_until_it_resumes
     worker.core.next(0.0)
     worker.core.blocking.begin(worker.now)
     worker.core.blocking.begin(worker.now)
-    worker.pass_time(BLOCK_AFTER_S)
+    worker.pass_time(CALL_WAIT_S)
     assert worker.take_sent() == [m.GiveBack([(2, 0)]), m.Blocked(), m.Blocked()], "to its node and to its victim"
     worker.work(1, first=5)
     assert worker.take_sent() == [m.GiveBack([(5, 0)])]
@@ -878,7 +878,7 @@ def test_array_views_that_outlive_their_task_are_reported_and_later_released(wor
     assert worker.take_sent(D) == [m.Unpin([(4, 0)])]
     worker.core.borrowed.view_closed(shared)
     refs.drop(borrowed)
-    released = [message.objects[0] for message in worker.take_sent(NODE)]
+    released = [item for message in worker.take_sent(NODE) for item in message.objects]
     assert released == [(object_id(W2, 9), 1, True), (object_id(W2, 5), 1, True)]
 
 

@@ -277,7 +277,9 @@ def test_reconstructed_result_contains_the_refs_returned_by_the_rerun(owner: Own
     told = owner.take_sent(NODE)
     assert m.Resolve([(owner.oid(task), m.STORED, (7, 100_000, NEAR), [inner])]) in told
     owner.core.references.drop(task)
-    assert m.Release([(inner, 1, True)]) in owner.take_sent(NODE)
+    assert (inner, 1, True) in [
+        item for sent in owner.take_sent(NODE) if type(sent) is m.Release for item in sent.objects
+    ]
 
 
 # Requests for lost objects.

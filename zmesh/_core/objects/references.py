@@ -178,7 +178,7 @@ class References:
 
     def _release(self, oid: ObjectID, share: Share) -> None:
         if share.holds:
-            self._effects.append(Send(home_of(oid), Release([(oid, share.holds, share.clean)])))
+            Send.merge(self._effects, home_of(oid), Release([(oid, share.holds, share.clean)]))
             share.holds = 0
 
     def free_segment(self, location: Location, *, clean: bool = True) -> None:

@@ -3,7 +3,6 @@
 The release is delayed, because most waits are too short to justify its cost.
 """
 
-from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.actors.server import ActorServer
 from zmesh._core.tasks.thief import Attachment
 from zmesh._core.tasks.victim import Victim
@@ -12,8 +11,9 @@ from zmesh._core.timers import Timers
 # A task's CPU is released after it has waited this long. Shorter waits are not worth the cost of sending the Blocked
 # and Unblocked messages.
 BLOCK_AFTER_S = 0.002
-# Used instead of BLOCK_AFTER_S for a task that only calls actors. This delay is longer because releasing a CPU makes
-# the node start more workers. Those workers slow down the actor calls, which causes even more tasks to block.
+# Used instead of BLOCK_AFTER_S for a task without child tasks, which waits for an actor or for the locations of
+# objects. This delay is longer because releasing a CPU makes the node start more workers. Those slow down the replies,
+# which causes even more tasks to block, and each must map the objects again.
 CALL_WAIT_S = 0.01
 POLLING_S = 0.05  # after a wait times out, the CPU stays released for this many seconds, in case the task waits again
 
@@ -21,10 +21,7 @@ POLLING_S = 0.05  # after a wait times out, the CPU stays released for this many
 class Blocking:
     """Tracks whether a worker's task or actor is blocked in a wait."""
 
-    def __init__(
-        self, timers: Timers, thief: Attachment, server: ActorServer, victim: Victim, actors: ActorCalls
-    ) -> None:
-        self._actors = actors
+    def __init__(self, timers: Timers, thief: Attachment, server: ActorServer, victim: Victim) -> None:
         self._victim = victim
         # The timer that reclaims the CPU once POLLING_S seconds have passed since a wait timed out; 0 if not running.
         self.polling_timer = 0
@@ -45,7 +42,7 @@ class Blocking:
     def _delay_s(self) -> float:
         if self._lacks_workers():
             return 0.0
-        return CALL_WAIT_S if self._actors.known and not self._victim.queues else BLOCK_AFTER_S
+        return BLOCK_AFTER_S if self._victim.queues else CALL_WAIT_S
 
     def _lacks_workers(self) -> bool:
         """Return whether any child tasks are queued without a worker. They may need the parent task's CPU."""

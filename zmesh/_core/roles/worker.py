@@ -72,7 +72,7 @@ class WorkerCore(ClientCore):
         self.last_state = LastState(self.server, effects)
         self.dead_callers = DeadCallers(self.server, self.borrowed)
         self.monitoring.set_running_calls(lambda: list(self.server.running.values()))
-        self.blocking = Blocking(timers, self.thief, self.server, self.victim, self.actors)
+        self.blocking = Blocking(timers, self.thief, self.server, self.victim)
         self.running_reasons = RunningReasons(self.reasons, self.tasks, self.thief, self.server)
         self.shutdown = WorkerExit(
             self.node,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry
-from zmesh._core.roles.blocking import BLOCK_AFTER_S
+from zmesh._core.roles.blocking import CALL_WAIT_S
 from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.worker.actor import ActorDefinition, ActorProcess
@@ -59,7 +59,7 @@ class LocalWorker(Worker):
             now = monotonic()
             with self.reactor.lock:
                 self.core.blocking.begin(now)
-                self.core.timers.tick(now + BLOCK_AFTER_S)
+                self.core.timers.tick(now + CALL_WAIT_S)
 
     def take(self) -> Callable[[], None] | None:
         """Return a callable that runs the next task, actor call or generator step, or None if nothing is ready."""

@@ -302,6 +302,7 @@ class Reactor:
 
     def drop_finalized(self) -> None:
         """Release the references and views that finalizers have queued. Requires the lock."""
+        self._nudged_for_drop = False
         drop = self.core.references.drop
         dropped = self.dropped
         while dropped:
@@ -330,8 +331,8 @@ class Reactor:
             send_wakeup(self._back_wake, 1)
 
     def nudge_for_drop(self) -> None:
-        """Wake the polling thread to process `dropped`. Refs that are freed together cause only one wake-up."""
-        if self._leader != _NOBODY and self.dropped and not self._nudged_for_drop:
+        """Wake the polling thread for `dropped` and `unpinned`. What is freed together causes only one wake-up."""
+        if self._leader != _NOBODY and (self.dropped or self.unpinned) and not self._nudged_for_drop:
             self._nudged_for_drop = True
             self.nudge()
 

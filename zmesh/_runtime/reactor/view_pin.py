@@ -30,4 +30,4 @@ class ViewPin:
     def release_later(self) -> None:
         """Make the reactor release the pin. This takes no lock, so a finalizer can call it in any thread."""
         self._reactor.unpinned.append(self.release)
-        self._reactor.nudge()
+        self._reactor.nudge_for_drop()
