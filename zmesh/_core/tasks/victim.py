@@ -33,6 +33,7 @@ from zmesh._core.tasks.queues import (
     Site,
     TaskQueue,
     Thief,
+    ThiefState,
 )
 from zmesh._core.tasks.worker_demand import WorkerDemand, tasks_fitting
 from zmesh._core.timers import Timers
@@ -417,28 +418,36 @@ class Victim:
     # Outputs.
 
     def fill(self, thief: Thief, now: float) -> None:
-        """Send one batch of tasks to a worker.
-
-        The batch is limited to the seconds of work that the worker requested.
-        """
-        queue, leased, host_filter, is_mesh = thief.queue, thief.leased, self.host_filter, self._is_mesh
+        """Send one batch of tasks to a worker, unless it should not get any now."""
+        queue = thief.queue
         if thief.state is not IDLE and thief.state is not BUSY:
             return
-        if now < queue.crowded_until and not leased and self._is_host_full(thief):
+        was_idle = not thief.leased
+        if now < queue.crowded_until and was_idle and self._is_host_full(thief):
             self._put_on_standby(thief)
             return
-        if is_mesh and (self.speeds.has_found_slow or self.speeds.deliveries) and self._is_spared(thief, now):
-            if not leased:
+        if self._is_mesh and self._is_spared(thief, now):
+            if was_idle:
                 self._hold(thief, now)
             return
         batch = Batch(fetches_functions=thief.is_remote)
-        tasks = batch.tasks
-        was_idle, state, tasks_max, credit_s = not leased, BUSY, 1, thief.credit_s
-        while queue.count and len(tasks) < tasks_max:
-            source = self.placement.source(thief, now) if is_mesh else queue.anywhere
-            if source is None:
-                break
-            task = source.level()[0] if host_filter is None else self._first_allowed(source, thief, now)
+        state = self._lease_batch(batch, thief, now)
+        if batch.tasks:
+            thief.enter(state)
+            self._send_batch(batch, thief, was_idle, now)
+        if self._is_mesh and (queue.homes or queue.fetching) and (queue.idle or queue.idle_remote):
+            self._schedule_stealing(queue, now)
+
+    def _lease_batch(self, batch: Batch, thief: Thief, now: float) -> ThiefState:
+        """Move tasks from the queue into a batch, up to the seconds of work that the worker has requested.
+
+        Returns:
+            The state of the worker once it has them.
+        """
+        queue, leased, host_filter, is_mesh = thief.queue, thief.leased, self.host_filter, self._is_mesh
+        tasks, tasks_max, credit_s = batch.tasks, 1, thief.credit_s
+        while queue.count and len(tasks) < tasks_max and batch.size <= BATCH_BYTES_MAX:
+            task = self._next_task(thief, now) if is_mesh or host_filter is not None else queue.anywhere.level()[0]
             if task is None:
                 break
             spec = task.spec
@@ -449,41 +458,46 @@ class Victim:
                 tasks_max, credit_s = batch_limits(thief, task)
             alone = spec.alone or task.attempt or (host_filter is not None and host_filter.is_failing(spec, thief.host))
             load_s = 2 * credit_s if peak_s is None else peak_s  # a function that has never run fills a batch
-            if leased and (alone or not tasks_max):
-                break
-            is_over = leased and thief.load_s + load_s > credit_s
-            if is_over and not (is_mesh and self.placement.may_prefetch(thief, task, now)):
-                break
+            if leased:
+                if alone or not tasks_max:
+                    break
+                if thief.load_s + load_s > credit_s and not (is_mesh and self.placement.may_prefetch(thief, task, now)):
+                    break
             if is_mesh:
                 self._note_placement(task, thief, now)
             queue.remove(task)
-            task.state = LEASED
-            task.thief = thief
+            task.state, task.thief = LEASED, thief
             leased[task.seq] = task
+            thief.load_s += load_s
             batch.add(task, thief.specs, self._references)
             if spec.timeout_s is not None:
                 self._tasks.limit_time(task, now)
-            thief.load_s += load_s
             if queue.first_s is None and (alone or peak_s is None):
                 queue.first_s = now
             if alone:
-                state = ALONE
-            if alone or batch.size > BATCH_BYTES_MAX:
-                break
-        if tasks:
-            thief.enter(state)
-            if was_idle and thief.is_remote:
-                thief.sent_s = now
-            self._effects.append(Send(thief.peer, Work(batch.specs, tasks, [], self.submitted)))
-            useful = queue.busy_workers
-            if useful > queue.request.peak:
-                queue.request.peak = useful
-        if is_mesh and (queue.homes or queue.fetching) and (queue.idle or queue.idle_remote):
-            self._schedule_stealing(queue, now)
+                return ALONE
+        return BUSY
+
+    def _next_task(self, thief: Thief, now: float) -> Task | None:
+        """Return the queued task that a worker should run next, where hosts differ."""
+        source = self.placement.source(thief, now) if self._is_mesh else thief.queue.anywhere
+        if source is None:
+            return None
+        return source.level()[0] if self.host_filter is None else self._first_allowed(source, thief, now)
+
+    def _send_batch(self, batch: Batch, thief: Thief, was_idle: bool, now: float) -> None:
+        if was_idle and thief.is_remote:
+            thief.sent_s = now
+        self._effects.append(Send(thief.peer, Work(batch.specs, batch.tasks, [], self.submitted)))
+        request, useful = thief.queue.request, thief.queue.busy_workers
+        if useful > request.peak:
+            request.peak = useful
 
     def _is_spared(self, thief: Thief, now: float) -> bool:
         """Return whether the next task should wait for another host than a worker's; see host_speeds.py."""
         queue, host, speeds = thief.queue, thief.host, self.speeds
+        if not (speeds.has_found_slow or speeds.deliveries):
+            return False
         if not queue.anywhere.count or host in queue.homes or len(capacity := self.demand.capacity(queue)) < 2:
             return False
         task = queue.anywhere.level()[0]
