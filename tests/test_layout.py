@@ -118,8 +118,6 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
         "util.placement_group": ["util.scheduling_strategies"],
     },
     "a part that is annotated with, or created by, the object that it serves": {
-        "_runtime.local.mesh": ["_runtime.local.session", "_runtime.local.worker"],
-        "_runtime.local.worker": ["_runtime.local.mesh", "_runtime.local.session"],
         "_wire.messages.monitoring": ["_wire.rows"],
         "tune.reporting": ["tune._execution.session"],
         **{

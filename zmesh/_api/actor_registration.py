@@ -13,7 +13,9 @@ from zmesh._options import actors as actor_options
 from zmesh._options import tasks as task_options
 from zmesh._options.actors import ASYNC_CONCURRENCY, ActorOptions, MethodOptions
 from zmesh._options.limits import STREAMING
+from zmesh._runtime.session.settings import Settings
 from zmesh._wire.constraints import UNIT
+from zmesh._wire.specs import ActorPlan, SpecOptions
 
 if TYPE_CHECKING:
     from zmesh._core.records import Spec
@@ -38,7 +40,7 @@ def register_actor_class(
     cpu = [name for name in shapes[0] if name.partition("@")[0] == "CPU"]  # a placement group calls it "CPU@..."
     startup_only = dict.fromkeys(cpu, UNIT) if options.num_cpus is None else {}
     environment = session.environments.of_task(options.runtime_env)
-    worker_options: dict[str, Any] = {"max_calls": 1}
+    worker_options: SpecOptions = {"max_calls": 1}
     if is_own_work(cls):
         worker_options[OWN] = True
     group = task_options.group_of(task, parent_group)
@@ -47,7 +49,7 @@ def register_actor_class(
     if environment is not None:
         worker_options["env"] = environment
         shapes = in_environment(shapes, environment)
-    plan = {
+    plan: ActorPlan = {
         "places": {"": concurrency, **(options.concurrency_groups or {})},
         "async": is_async,
         "lent": startup_only,
@@ -57,18 +59,13 @@ def register_actor_class(
         plan[OWN] = True
     if not cls.__module__.startswith("zmesh.") or cls.__module__ == "zmesh.util.queue":  # libraries move their own work
         plan["drain"] = MOVE if options.max_restarts and not all(map(host_of, shapes)) else FINISH
+    worker_options["actor"] = plan
     return session.tasks.register(
         (cls, description, actor_options.checkpoint_plan(options, cls, session.actors.namespace)),
         description.name,
         shapes[0],
         STREAMING,
-        {
-            "fallbacks": shapes[1:],
-            "options": worker_options | {"actor": plan},
-            "max_retries": options.max_restarts,
-            "retry_classes": (),
-            "priority": options.priority,
-        },
+        Settings(worker_options, shapes[1:], max_retries=options.max_restarts, priority=options.priority),
         (
             "actor",
             task_options.cache_key(task),
@@ -88,13 +85,13 @@ def register_method(
     """Register an actor method under a cache key, and return its spec."""
     retries = description.max_task_retries if options.max_task_retries is None else options.max_task_retries
     retry = options.retry_exceptions
-    worker_options: dict[str, Any] = {"method": name}
+    worker_options: SpecOptions = {"method": name}
     if description.is_internal:
         worker_options["internal"] = True
     if name in description.own_work:
         worker_options[OWN] = True
     if options.concurrency_group:
-        worker_options["group"] = options.concurrency_group
+        worker_options["concurrency_group"] = options.concurrency_group
     if options.generator_backpressure and options.generator_backpressure > 0:
         worker_options["backpressure"] = options.generator_backpressure
     if retry:
@@ -104,7 +101,7 @@ def register_method(
         options.name or f"{description.name}.{name}",
         {},
         returns,
-        {"options": worker_options, "max_retries": retries, "retry_classes": () if isinstance(retry, bool) else retry},
+        Settings(worker_options, max_retries=retries, retry_classes=() if isinstance(retry, bool) else retry),
         key,
     )
     return spec

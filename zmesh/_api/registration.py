@@ -12,7 +12,9 @@ from zmesh._api.cluster import resolve_addresses
 from zmesh._base.own_work import OWN, is_own_work
 from zmesh._options import tasks as task_options
 from zmesh._options.tasks import TaskOptions
+from zmesh._runtime.session.settings import Settings
 from zmesh._wire.constraints import ENVIRONMENT
+from zmesh._wire.specs import SpecOptions
 
 if TYPE_CHECKING:
     from zmesh._core.records import Spec
@@ -35,7 +37,7 @@ def register_function(
     environment = session.environments.of_task(options.runtime_env)
     name = options.name or getattr(function, "__qualname__", None) or repr(function)
     retry = options.retry_exceptions
-    worker_options: dict[str, Any] = {}
+    worker_options: SpecOptions = {}
     if options.generator_backpressure and options.generator_backpressure > 0:
         worker_options["backpressure"] = options.generator_backpressure
     if options.max_calls:
@@ -60,15 +62,15 @@ def register_function(
         name,
         shapes[0],
         returns,
-        {
-            "fallbacks": shapes[1:],
-            "options": worker_options,
-            "max_retries": options.max_retries,
-            "oom_retries": options.oom_retries,
-            "timeout_s": options.timeout,
-            "priority": options.priority,
-            "retry_classes": () if isinstance(retry, bool) else tuple(retry),
-        },
+        Settings(
+            worker_options,
+            fallbacks=shapes[1:],
+            max_retries=options.max_retries,
+            oom_retries=options.oom_retries,
+            timeout_s=options.timeout,
+            priority=options.priority,
+            retry_classes=() if isinstance(retry, bool) else tuple(retry),
+        ),
         (task_options.cache_key(options), parent_group and parent_group["id"], environment and environment["id"]),
         previous_globals,
         cache,

@@ -7,7 +7,9 @@ If the detached actors of a marked class hold something of the user's, its attri
 `zmesh status` and `zmesh down`.
 """
 
-OWN = "own"  # the key in the options of such a task or call, and in the plan of an actor whose `__init__` is marked
+from typing import Final
+
+OWN: Final = "own"  # the key in the options of such a task, and in the plan of an actor whose `__init__` is marked
 SERVICE = "\x01"  # precedes the service, which replaces the class name in the registration of a marked actor's name
 _ATTRIBUTE = "__zmesh_own_work__"
 

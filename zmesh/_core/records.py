@@ -16,6 +16,7 @@ from zmesh._core.shapes import shape_key
 from zmesh._wire.constraints import SPREAD
 from zmesh._wire.ids import ACTOR_INDEX, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import INLINE, PENDING, Failure, Location, Shape
+from zmesh._wire.specs import SpecOptions
 
 # A component's message handlers, by message type. Each handler is called with (component, sender, message, now).
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
@@ -116,7 +117,7 @@ class Spec:
         shape: Shape,
         *,
         num_returns: int = 1,
-        options: dict[str, Any] | None = None,
+        options: SpecOptions | None = None,
         digest: bytes = b"",
         blob: bytes = b"",
         max_retries: int = 3,
@@ -131,7 +132,7 @@ class Spec:
         self.job = job
         self.name = name
         self.num_returns = num_returns
-        self.options = options or {}
+        self.options: SpecOptions = options or {}
         self.digest = digest
         self.blob = blob
         self.shape = shape

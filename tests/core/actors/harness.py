@@ -119,7 +119,7 @@ class Server:
         self.core.open({"": 1, **places})
 
     def called(self, *seqs: int, peer: bytes = D, args: Any = b"x", deps: Any = None, group: str = "") -> None:
-        options = {"method": "m", "group": group} if group else {"method": "m"}
+        options = {"method": "m", "concurrency_group": group} if group else {"method": "m"}
         spec = [len(group), D, "A.m", 1, options, b"", b""]
         records = [[seq, 0, len(group), 0, args, *([] if deps is None else [deps])] for seq in seqs]
         self.core.called(peer, a.Call([spec], records), 0.0)

@@ -119,7 +119,7 @@ class ActorServer:
         self.arguments.fetch(peer, message.calls)
         self.may_have_calls = True
         for record in message.calls:
-            name = caller.specs[spec_index_of(record)].options.get("group", "")
+            name = caller.specs[spec_index_of(record)].options.get("concurrency_group", "")
             group = self.groups.get(name)
             if group is None:
                 self.arguments.forget(peer, [record])
@@ -294,7 +294,7 @@ class ActorServer:
     def finished(self, running: Running, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
         """Record the result of a call. `size` is the result's encoded size in bytes."""
         del self.running[running.victim, running.seq]
-        self.groups[running.spec.options.get("group", "")].busy -= 1
+        self.groups[running.spec.options.get("concurrency_group", "")].busy -= 1
         if running.copies:
             self.arguments.drop(running)
         if self.failure is not None:

@@ -25,6 +25,7 @@ from zmesh._wire.messages import (
     TaskRecord,
     seq_of,
 )
+from zmesh._wire.specs import SpecOptions
 
 RUN_WEIGHT = 0.125  # the weight of the latest run in the moving average of a function's run time
 _FUNCTION: Key = b""  # the key of a stored function among the remote arguments of a task
@@ -46,6 +47,14 @@ class WorkSpec:
         "reported_calls",
         "unreported_s",
     )
+
+    index: int
+    job: PeerID
+    name: str
+    num_returns: int
+    options: SpecOptions
+    digest: bytes
+    blob: Any  # the pickle, or (ObjectID, *location) of a stored one
 
     def __init__(self, record: Any) -> None:
         self.index, self.job, self.name, self.num_returns, self.options, self.digest, self.blob = record

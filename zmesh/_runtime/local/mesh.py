@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from zmesh._base.log import warn
 from zmesh._core import effects as fx
@@ -29,10 +29,6 @@ from zmesh._wire.codec import decode, encode
 from zmesh._wire.ids import PeerID, node_peer
 from zmesh._wire.messages import UNIT
 
-if TYPE_CHECKING:
-    from zmesh._runtime.local.session import LocalSession
-    from zmesh._runtime.local.worker import LocalWorker
-
 NODE = b"inline\0\0"
 
 
@@ -40,7 +36,7 @@ class LocalLinks(ClientSockets):
     """An in-memory message queue that replaces the sockets of the driver or a worker."""
 
     # This does not call `super().__init__()`, because none of the base class's socket state is used.
-    def __init__(self, me: PeerID, mesh: "LocalMesh") -> None:
+    def __init__(self, me: PeerID, mesh: "LocalMesh[Any]") -> None:
         self.inbox: deque[tuple[PeerID, bytes]] = deque()
         self.changed = False
         self._me = me
@@ -103,7 +99,7 @@ class LocalNode:
 
     def __init__(
         self,
-        mesh: "LocalMesh",
+        mesh: "LocalMesh[Any]",
         me: PeerID,
         core: NodeCore,
         effects: list[fx.Effect],
@@ -135,22 +131,33 @@ class LocalNode:
         return had_work
 
 
-class LocalMesh:
+class SteppedWorker(Protocol):
+    """What the mesh needs of a worker; see worker.py."""
+
+    slot: int
+    reactor: Reactor
+
+    def lend(self) -> None: ...
+    def take(self) -> Callable[[], None] | None: ...
+    def is_stuck(self) -> bool: ...
+    def close(self) -> None: ...
+
+
+class LocalMesh[W: SteppedWorker]:
     """One node with its workers.
 
     Args:
-        program: the session of the driver.
         cpus: the number of CPUs that the node reports.
     """
 
-    def __init__(self, program: "LocalSession", cpus: float) -> None:
-        self._program = program
+    def __init__(self, new_worker: Callable[[WorkerStart, LocalLinks], W], cpus: float) -> None:
+        self._new_worker = new_worker
         # Guards the state machines of the node, the driver and all workers; not held while user code runs.
         self.lock = threading.RLock()
-        self.entered: list[LocalWorker] = []  # workers whose user code is on the call stack, innermost last
+        self.entered: list[W] = []  # workers whose user code is on the call stack, innermost last
         # Callbacks that must run without the lock, such as those that complete futures.
         self.later: deque[Callable[[], None]] = deque()
-        self._workers: dict[PeerID, LocalWorker] = {}
+        self._workers: dict[PeerID, W] = {}
         self.may_wait = True  # whether a wait may block when nothing can run; False during shutdown
         self._boxes = BlackBoxes(Limits().workers_max)
         effects: list[fx.Effect] = []
@@ -246,11 +253,9 @@ class LocalMesh:
         return Executing(box.owner, box.seq, box.attempt, box.job, box.finished, box.start_s, box.caller, box.call)
 
     def _spawn(self, effect: fx.Spawn) -> None:
-        from zmesh._runtime.local.worker import LocalWorker
-
         links = LocalLinks(effect.peer, self)
         self._boxes.clear(effect.slot)
-        worker = LocalWorker(self._program, self, WorkerStart(effect.peer, effect.slot, self._boxes), links)
+        worker = self._new_worker(WorkerStart(effect.peer, effect.slot, self._boxes), links)
         self._workers[effect.peer] = worker
         self.join(effect.peer, LocalClient(links, worker.reactor))
 

@@ -21,7 +21,7 @@ from zmesh._runtime.host import interrupts
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.local.environments import LocalEnvironments
 from zmesh._runtime.local.mesh import NODE, LocalClient, LocalLinks, LocalMesh
-from zmesh._runtime.local.worker import LocalWorker
+from zmesh._runtime.local.worker import LocalWorker, Program
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.actors import Actors
@@ -30,10 +30,12 @@ from zmesh._runtime.session.futures import Futures, settle
 from zmesh._runtime.session.groups import Groups
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session, set_current, unset_current
+from zmesh._runtime.session.settings import Settings
 from zmesh._runtime.session.streams import Streams
 from zmesh._runtime.session.tasks import Tasks
 from zmesh._runtime.session.values import Values
 from zmesh._runtime.store.client import Store
+from zmesh._runtime.worker.forkserver import WorkerStart
 from zmesh._wire.ids import local_peer
 from zmesh._wire.messages import Hello
 from zmesh.exceptions import LocalProtocolError, TaskError
@@ -118,7 +120,7 @@ class LocalSession(Session):
 
     def __init__(self, namespace: str | None, cpus: float) -> None:
         me = local_peer(NODE, b"program\0")
-        self.mesh = LocalMesh(self, cpus)
+        self.mesh = LocalMesh(self._new_worker, cpus)
         core = ClientCore(me, [], Timers(), describe_status)
         links = LocalLinks(me, self.mesh)
         handlers: dict[type[Any], Callable[[Any], None]] = {
@@ -142,6 +144,9 @@ class LocalSession(Session):
         core.effects.append(fx.Send(core.node, Hello("driver", os.getpid(), {"namespace": namespace})))
         self.mesh.run_until_idle()
         set_current(self)
+
+    def _new_worker(self, start: WorkerStart, links: LocalLinks) -> LocalWorker:
+        return LocalWorker(Program(self, self.environments, self.tasks.loaded, self.values.failed), start, links)
 
     @property
     def worker(self) -> LocalWorker | None:
@@ -232,22 +237,23 @@ class LocalTasks(Tasks):
         name: str,
         shape: dict[str, int],
         num_returns: int,
-        options: dict[str, Any],
+        settings: Settings,
         key: Any,
         previous: Any = None,
         cache: Any = None,
     ) -> tuple[Spec, None]:
         """Register a function without pickling it, so no globals are captured."""
-        retry_classes, session = options.pop("retry_classes", ()), self._session
-        worker_options = options.setdefault("options", {})
-        if num_returns == STREAMING and "actor" not in worker_options:
-            worker_options.setdefault("backpressure", AHEAD_MAX)
+        session = self._session
+        if num_returns == STREAMING and "actor" not in settings.options:
+            settings.options.setdefault("backpressure", AHEAD_MAX)
         with session.mesh.lock, self._reactor.lock:
             digest = len(self.loaded).to_bytes(16, "big")
-            self.loaded[digest] = function, retry_classes
-            for candidate in (shape, *options.get("fallbacks", ())):
+            self.loaded[digest] = function, settings.retry_classes
+            for candidate in (shape, *settings.fallbacks):
                 session.mesh.node.resources.grow(candidate)
-            spec = self._core.new_spec(session.job, name, shape, num_returns=num_returns, digest=digest, **options)
+            spec = self._core.new_spec(
+                session.job, name, shape, num_returns=num_returns, digest=digest, **settings.of_spec()
+            )
         return spec, None
 
 

@@ -9,13 +9,16 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry
 from zmesh._core.roles.blocking import BLOCK_AFTER_S
 from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._runtime.host.rundir import RunDir
+from zmesh._runtime.local.environments import LocalEnvironments
+from zmesh._runtime.local.mesh import LocalLinks, LocalMesh
+from zmesh._runtime.session.session import Session
 from zmesh._runtime.worker.actor import ActorDefinition, ActorProcess
 from zmesh._runtime.worker.actor_loop import ActorLoop
 from zmesh._runtime.worker.forkserver import WorkerStart
@@ -25,29 +28,30 @@ from zmesh._runtime.worker.main import Worker, items_of
 from zmesh._wire.ids import NODE_ID_BYTES, node_peer
 from zmesh._wire.messages import CANCELLED, END, Attach, Hello
 
-if TYPE_CHECKING:
-    from zmesh._runtime.local.mesh import LocalLinks, LocalMesh
-    from zmesh._runtime.local.session import LocalSession
-
 UNFINISHED: Outcome = (END, None, [], 0)  # the outcome of a step that does not finish its task or call
 
 
-class LocalWorker(Worker):
-    """A worker in local mode: an object in the driver's process.
+class Program(NamedTuple):
+    """The parts of the driver that its workers share."""
 
-    Args:
-        program: the session that user code uses.
-    """
+    session: Session  # the one that user code uses
+    environments: LocalEnvironments
+    functions: dict[bytes, tuple[Any, Any]]  # each function and the exception classes to retry, by digest
+    note_failure: Callable[[Any, Any], None]  # takes a task's pickled exception and its traceback
+
+
+class LocalWorker(Worker):
+    """A worker in local mode: an object in the driver's process."""
 
     has_terminal = True
 
-    def __init__(self, program: "LocalSession", mesh: "LocalMesh", start: WorkerStart, links: "LocalLinks") -> None:
+    def __init__(self, program: Program, start: WorkerStart, links: LocalLinks) -> None:
         super().__init__(node_peer(start.peer[:NODE_ID_BYTES]), RunDir(""), links)
         self.begin(start)
-        self.session = self._program = program
+        self.session, self._program = program.session, program
         self.slot = start.slot
         self.task: Running | None = None  # the running task, or the actor's creation task
-        self._mesh = mesh
+        self._mesh: LocalMesh[LocalWorker] = links.mesh
         self._streams: list[tuple[Running, Iterator[Any]]] = []  # generator tasks that are suspended between items
         self._held_refs: list[Entry] = []  # refs inside results that the driver has not read yet
         self._stop: BaseException | None = None
@@ -81,27 +85,27 @@ class LocalWorker(Worker):
 
     def _run_step(self, running: Running, code: Callable[[], Outcome]) -> None:
         """Run a step of a task or call as a worker process would, and report the outcome."""
-        program, mesh, task = self._program, self._mesh, self.task
+        session, environments, mesh, task = self.session, self._program.environments, self._mesh, self.task
         assert task is not None
-        before, running_before = (program.depth, program.group), self.running
+        before, running_before = (session.depth, session.group), self.running
         self.running = running
         mesh.entered.append(self)
         try:
             with (
                 _without_running_loop(),
-                program.environments.inside(task.spec.options.get("env") or program.environments.here),
+                environments.inside(task.spec.options.get("env") or environments.here),
             ):
                 outcome = code()
         finally:
             mesh.entered.remove(self)
             self.running = running_before
-            program.enter(*before)
+            session.enter(*before)
         if outcome is UNFINISHED and running is task:
             # The task has more steps, so mark it as running again in the worker's status record.
             self._enter(task.victim, task.seq, task.attempt, task.spec.job, task.started)
         self._report(running, outcome)
         mesh.run_until_idle()
-        program.dropped.extend(self._held_refs)
+        session.dropped.extend(self._held_refs)
         self._held_refs.clear()
         if self._stop is not None:
             stop, self._stop = self._stop, None
@@ -154,7 +158,7 @@ class LocalWorker(Worker):
         return UNFINISHED
 
     def _load(self, spec: WorkSpec) -> Loaded:
-        function, retry_classes = self._program.tasks.loaded[spec.digest]
+        function, retry_classes = self._program.functions[spec.digest]
         return Loaded(function, retry_classes, None)
 
     def _hold_refs(self, running: Running, nested_refs: list[Entry]) -> list[bytes]:
@@ -165,7 +169,7 @@ class LocalWorker(Worker):
         for entry in nested_refs:
             entry.refs += 1
         self._held_refs += nested_refs
-        return [self._program.object_id(entry) for entry in nested_refs]
+        return [self.session.object_id(entry) for entry in nested_refs]
 
     def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
         """See Worker.failure. KeyboardInterrupt, pytest.skip() and the like are raised in the driver instead."""
@@ -175,7 +179,7 @@ class LocalWorker(Worker):
             trace = error.__traceback__
             outcome = super().failure(error, spec, started=started)
             _, pickled_error, _, _ = outcome
-            self._program.values.failed(pickled_error, trace)
+            self._program.note_failure(pickled_error, trace)
             return outcome
         self._stop = error
         return CANCELLED, None, [], 0

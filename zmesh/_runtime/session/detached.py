@@ -31,12 +31,14 @@ from zmesh._options.limits import STREAMING, lasting_namespace
 from zmesh._runtime.host import rundir
 from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.settings import Settings
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
 from zmesh._wire.constraints import NODE, OWNER_ENVIRONMENT, SPREAD, amounts_of, for_other_nodes
 from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
 from zmesh._wire.messages import PENDING, STORED, Shape
 from zmesh._wire.messages.actors import NAME_FIND, Outlive
+from zmesh._wire.specs import ActorPlan
 from zmesh.exceptions import MeshError, SerializationError
 
 if TYPE_CHECKING:
@@ -409,8 +411,8 @@ class Detached:
     def call(self, owner: Handle, method: str, *args: Any) -> Any:
         """Call a method of the actor that owns detached actors, and return its result."""
         session = self._session
-        options = {"options": {"method": method, OWN: True}, "max_retries": -1, "retry_classes": ()}
-        spec, _ = session.tasks.register(None, f"{NAME}.{method}", {}, 1, options, method)
+        settings = Settings({"method": method, OWN: True}, max_retries=-1)
+        spec, _ = session.tasks.register(None, f"{NAME}.{method}", {}, 1, settings, method)
         reply = session.actors.call(owner, NAME, spec, args, {}, ordered=True, pending_max=0)
         return session.get([reply._entry], None)[0]
 
@@ -426,9 +428,9 @@ class Detached:
         # Workers are shared only between tasks with the same runtime environment. Naming an environment that no task
         # uses therefore gives the owner a fresh process, which has run none of the job's tasks.
         shape = _constraint_for(node) | {OWNER_ENVIRONMENT: 1}
-        plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
-        options = {"options": {"max_calls": 1, OWN: True, "actor": plan}, "max_retries": -1, "retry_classes": ()}
-        spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))
+        plan: ActorPlan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
+        settings = Settings({"max_calls": 1, OWN: True, "actor": plan}, max_retries=-1)
+        spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, settings, (NAME, node))
         self._session.core.tasks.unhandled.hidden[NAME] = True  # its restart fails if its node has left
         handle: Handle = self._session.actors.create(spec, (), {}, lambda entry: entry, name=NAME, ordered=True)
         return handle

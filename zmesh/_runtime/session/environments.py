@@ -19,6 +19,7 @@ from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
 from zmesh._wire.messages import FilesRequest
+from zmesh._wire.specs import SpecOptions
 from zmesh.exceptions import RuntimeEnvError
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class Environments:
         # This process's runtime_env as users see it. The mapping is replaced, never modified in place.
         self.here: Mapping[str, Any] = {}
         self._for_workers: Any = None  # the same runtime_env in wire format; see `envs.describe`
-        self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
+        self._program: SpecOptions = {}  # in a worker: the driver's `program_package()`
         self._sends_program = True
         self.share: Share | None = None  # in a driver
         self._shared_excludes: dict[str, Sequence[str]] = {}  # the `excludes` of each `working_dir` that is shared
@@ -83,7 +84,7 @@ class Environments:
             self._for_workers = envs.describe(self._for_workers, {"job_directory": shared})
         self.here = runtime_env
 
-    def inherit(self, context: Any, program: dict[str, Any] | None, for_workers: Any, here: Mapping[str, Any]) -> None:
+    def inherit(self, context: Any, program: SpecOptions | None, for_workers: Any, here: Mapping[str, Any]) -> None:
         """In a worker, make child tasks inherit the running task's runtime environment.
 
         Args:
@@ -206,7 +207,7 @@ class Environments:
             importability.extensions(),
         ]
 
-    def program_package(self) -> dict[str, Any]:
+    def program_package(self) -> SpecOptions:
         """Return the task options that other hosts need, or {} if none runs the job's tasks.
 
         "code" has the program's modules; see program/code.py. "versions" lets a worker detect that its distributions
@@ -220,13 +221,13 @@ class Environments:
             code = self._files().code(change_detection.user_modules(), self.here.get("excludes", ()))
             return {"code": code, "versions": (self._session.job, package_versions.summary())}
 
-    def options_for_detached(self, options: Mapping[str, Any]) -> dict[str, Any]:
+    def options_for_detached(self, options: SpecOptions) -> SpecOptions:
         """Return the options that give a detached actor what takes the place of the program's shared directories."""
         from zmesh._options import environments as envs
 
         description = options.get("env") or {}
         digest, view, directory = description.get("job_directory", ("", "", ""))
-        added: dict[str, Any] = {}
+        added: SpecOptions = {}
         if view == envs.SHARED_VIEW and digest == description["working_dir"][0]:
             package = self.fetch_package("working_dir", directory)
             added["env"] = envs.describe(description, {"working_dir": package, "job_directory": ["", "", ""]})

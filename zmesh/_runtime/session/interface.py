@@ -15,11 +15,13 @@ from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.function_cache import FunctionCache
 from zmesh._runtime.session.names import NameHolder
+from zmesh._runtime.session.settings import Settings
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import change_detection
 from zmesh._runtime.values.state import ClassVersions
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import Shape
+from zmesh._wire.specs import SpecOptions
 
 type Ref = Any  # stands for ObjectRef, which cannot be imported here without a cycle
 
@@ -60,8 +62,8 @@ class EnvironmentsInterface(Protocol):
     def forget_program(self) -> None: ...
     def of_task(self, runtime_env: None) -> Any: ...
     def task_context(self) -> Any: ...
-    def program_package(self) -> dict[str, Any]: ...
-    def options_for_detached(self, options: Mapping[str, Any]) -> dict[str, Any]: ...
+    def program_package(self) -> SpecOptions: ...
+    def options_for_detached(self, options: SpecOptions) -> SpecOptions: ...
 
 
 class TasksInterface(Protocol):
@@ -74,7 +76,7 @@ class TasksInterface(Protocol):
         name: str,
         shape: dict[str, int],
         num_returns: int,
-        options: dict[str, Any],
+        settings: Settings,
         key: Any,
         previous: change_detection.CapturedGlobals | None = None,
         cache: FunctionCache | None = None,

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any
 from zmesh._core.records import Entry, Inputs, Spec, StoredBlob
 from zmesh._runtime.session.function_cache import FunctionCache, PickledFunction
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef, handles_of
+from zmesh._runtime.session.settings import Settings
 from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection
 from zmesh._runtime.values.serialization import Packed
 from zmesh._runtime.values.state import ClassVersions
+from zmesh._wire.specs import SpecOptions
 from zmesh.exceptions import LocalProtocolError, StoreFullError
 
 if TYPE_CHECKING:
@@ -56,7 +58,7 @@ class Tasks:
         name: str,
         shape: dict[str, int],
         num_returns: int,
-        options: dict[str, Any],
+        settings: Settings,
         key: Any,
         previous: change_detection.CapturedGlobals | None = None,
         cache: FunctionCache | None = None,
@@ -76,8 +78,8 @@ class Tasks:
         session, environments = self._session, self._session.environments
         # Check before taking the lock: a forked child may have inherited the lock in its locked state.
         session.check_open()
-        self._check_function(function, options)
-        pickled = (cache or FunctionCache()).pickle(function, options.pop("retry_classes", ()), name, previous)
+        self._check_function(function, settings.options)
+        pickled = (cache or FunctionCache()).pickle(function, settings.retry_classes, name, previous)
         captured = pickled.captured
         if captured.classes:
             # An actor's own class is captured once, and its instance stays in the actor.
@@ -93,7 +95,7 @@ class Tasks:
             spec = self._specs.get(spec_key)  # the local variable keeps the spec alive in the weak dictionary
         # Zip the driver's source files only for a new task spec, because even listing them takes milliseconds.
         if spec is None:
-            self._attach_program(options, context)
+            self._attach_program(settings.options, context)
         stored_blob = None if spec is not None and spec.stored_blob else self._store_if_large(pickled)
         with self._reactor.lock:
             # Workers fetch tasks by connecting to the process that submitted them, so start accepting connections. This
@@ -109,7 +111,7 @@ class Tasks:
                     digest=pickled.digest,
                     call_site=calls.call_site(),
                     blob=pickled.blob,
-                    **options,
+                    **settings.of_spec(),
                 )
                 spec.join(pickled.siblings)
             spec.held, spec.stored_blob = tuple(held), spec.stored_blob or stored_blob
@@ -120,20 +122,20 @@ class Tasks:
             self._mark_recent(spec.index, spec)
         return spec, captured
 
-    def _check_function(self, function: Any, options: dict[str, Any]) -> None:
+    def _check_function(self, function: Any, options: SpecOptions) -> None:
         """Refuse a function that workers submit endlessly as they import it, and note whether it is the user's."""
-        if self._session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
+        is_named_actor = "actor" in options and options["actor"]["name"]
+        if self._session.depth >= IMPORT_DEPTH_MAX and not is_named_actor:
             _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
         if not self.has_user_code and function is not None:
             code = function[0] if isinstance(function, tuple) else function
             self.has_user_code = not str(getattr(code, "__module__", "")).startswith("zmesh._jobs.")
 
-    def _attach_program(self, options: dict[str, Any], context: Any) -> None:
+    def _attach_program(self, options: SpecOptions, context: dict[str, Any] | None) -> None:
         """Add the driver's code and context to the options of a new spec."""
-        sent = {**self._session.environments.program_package(), "place": context}
-        options["options"] = options.get("options", {}) | {
-            name: value for name, value in sent.items() if value is not None
-        }
+        options.update(self._session.environments.program_package())
+        if context is not None:
+            options["place"] = context
 
     def with_current_code(self, base: Spec) -> Spec:
         """Return the spec for a new actor of a class: a copy, if the program's modules have changed."""

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from math import inf
 from time import monotonic
 from types import CoroutineType, FrameType
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.records import IS_EXIT, IS_UNLISTED, Entry
@@ -33,28 +33,10 @@ from zmesh._runtime.worker.exit_handlers import exit_process
 from zmesh._runtime.worker.interface import LEAVE, Outcome, WorkerInterface, current_call
 from zmesh._wire.ids import actor_id
 from zmesh._wire.messages import CANCELLED, END, ERROR
+from zmesh._wire.specs import ActorPlan
 
 if TYPE_CHECKING:
     from zmesh._runtime.worker.actor_loop import ActorLoop
-
-    # The value of `options["actor"]` in an actor's creation task.
-    ActorPlan = TypedDict(
-        "ActorPlan",
-        {
-            # The maximum number of concurrent calls in each concurrency group. The default group is named "".
-            "places": dict[str, int],
-            "async": bool,
-            # Resources that the actor needs only to start, and that are released once `__init__` has returned.
-            "lent": dict[str, int],
-            "name": str,  # the actor's registered name, or ""
-            # What happens to the actor when its host leaves the mesh: whether it moves to another host or runs until it
-            # finishes.
-            "drain": NotRequired[str],
-            "own": NotRequired[bool],  # whether `__init__` is zmesh's own work
-            # How often a detached actor had been restarted before its current owner submitted this creation task.
-            "earlier_attempts": NotRequired[int],
-        },
-    )
 
 # An actor's creation task carries this tuple instead of a function: (class, metadata for actor handles, checkpoint
 # settings). The checkpoint settings are (store, name, interval in seconds), or None.
@@ -98,7 +80,7 @@ class ActorProcess:
         plan: The actor options that the worker needs.
     """
 
-    def __init__(self, worker: WorkerInterface, creation: Running, plan: "ActorPlan") -> None:
+    def __init__(self, worker: WorkerInterface, creation: Running, plan: ActorPlan) -> None:
         self._worker = worker
         self._core = worker.core
         self._reactor = worker.reactor
@@ -410,7 +392,7 @@ class ActorProcess:
 
     def _dispatch(self, call: Running) -> None:
         """Queue a call in its concurrency group's thread pool. Add a thread if no thread is idle. Thread-safe."""
-        name = call.spec.options.get("group", "")
+        name = call.spec.options.get("concurrency_group", "")
         with self._pools_lock:
             pool = self._pools.get(name)
             if pool is None:
@@ -448,7 +430,11 @@ class ActorProcess:
             finally:
                 self._reporting.release()
             own_call = None
-            if next_calls and next_calls[-1].spec.options.get("group", "") == group and not self._lacks_thread(group):
+            if (
+                next_calls
+                and next_calls[-1].spec.options.get("concurrency_group", "") == group
+                and not self._lacks_thread(group)
+            ):
                 own_call = next_calls.pop()
             for call in next_calls:
                 self._dispatch(call)

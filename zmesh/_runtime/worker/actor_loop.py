@@ -282,7 +282,7 @@ class ActorLoop:
 
     def _group_loop(self, call: Running) -> asyncio.AbstractEventLoop | None:
         """Return the event loop of a call's concurrency group, or None for the default group. Thread-safe."""
-        return self._group_loops.get(call.spec.options.get("group", "")) if self._group_loops else None
+        return self._group_loops.get(call.spec.options.get("concurrency_group", "")) if self._group_loops else None
 
     def _send_results(self) -> None:
         """Send the results and outgoing actor calls from the last event loop iteration."""

@@ -97,6 +97,7 @@ from zmesh._wire.messages import (
     Hello,
 )
 from zmesh._wire.messages.nodes import PackageVersions
+from zmesh._wire.specs import program_of
 from zmesh.exceptions import MeshError
 
 # A cancellation waits for a running import or finalizer to finish. It waits at most this long, because importing a
@@ -468,8 +469,7 @@ class Worker:
         if versions := spec.options.get("versions"):
             requirements, _ = (description or {}).get("pip", ((), ""))
             self._watch_imports(versions[0], versions[1], requirements)
-        program = {name: spec.options[name] for name in ("code", "snapshot", "versions") if name in spec.options}
-        self.session.environments.inherit(config, program or None, description, self.environment.here)
+        self.session.environments.inherit(config, program_of(spec.options) or None, description, self.environment.here)
         if self._changes.expired:
             self.environment.restore_directory()
         self._entered_spec, self._changes = spec, change_detection.changes()

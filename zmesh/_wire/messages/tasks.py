@@ -117,7 +117,8 @@ class Work:
     """Client to worker: tasks to run.
 
     Each item of `specs` describes a function and its options. The item is `[index, job, name, num_returns, options,
-    digest, function]`, and is sent once per attachment. `num_returns` is -1 for a stream. `function` is a pickle, or
+    digest, function]`, and is sent once per attachment. specs.py describes the options.
+    `num_returns` is -1 for a stream. `function` is a pickle, or
     `[ObjectID, segment, nbytes, producer]` of a stored one. The short form `[index, earlier index, name]` defines a
     renamed copy of an earlier spec, and `[index]` alone evicts a spec.
 
