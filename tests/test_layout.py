@@ -36,6 +36,7 @@ RANKS = (
     "zmesh._core.objects",
     "zmesh._core.tasks",
     "zmesh._core.actors",
+    "zmesh._core.pools",
     "zmesh._core.output",
     "zmesh._core.waiting",
     "zmesh._core.monitoring",

@@ -340,7 +340,7 @@ def test_the_calls_of_a_pool_run_where_their_inputs_are(cluster, call):
 def test_calls_of_a_pool_that_wait_for_each_other_run_together_although_one_host_has_their_inputs(cluster):
     code = """
 from zmesh.util.barrier import Barrier
-from zmesh._parallel import locality
+from zmesh._parallel.actors import locality
 locality.is_immutable = lambda arguments: True  # so that these calls wait for a nearer worker
 def meet(shard, barrier):
     return barrier.wait()
@@ -364,8 +364,8 @@ print(executor.submit(abs, -1).result())
 
 # Both workers of the host with the shard are busy, and moving the shard seems to take very long.
 BUSY_HOME = """
-from zmesh._parallel import locality
-locality.Assignment._delay_s = lambda self, node: 0 if node == self.home else 1000
+from zmesh._parallel.actors import locality
+locality.Inputs.delay_s = lambda self, node: 0 if node == getattr(self, 'home', node) else 1000
 locality.WAIT_MAX_S = 1000
 executor, (shard, *others) = zmesh.Executor(), shards(1, 1, 1)
 blockers = [executor.submit(is_near, other, 1000) for other in others]
@@ -379,7 +379,7 @@ def test_a_call_that_waits_for_a_worker_near_its_input_is_cancelled_with_its_poo
     code = f"""
 import concurrent.futures
 call = executor.submit(is_near, shard)
-while not executor._assignments.open:
+while not executor._engines.all[0].dispatcher.waiting:
     time.sleep(0.01)
 executor.{stop}
 concurrent.futures.wait([call])
@@ -392,11 +392,11 @@ print(json.dumps([call.cancelled(), *(type(blocker.exception()).__name__ for blo
 def test_shutdown_spares_a_requeued_call_that_waits_for_a_worker_near_its_input(cluster):
     code = """
 results = executor.map(is_near, [shard])
-while not executor._assignments.open:
+while not executor._engines.all[0].dispatcher.waiting:
     time.sleep(0.01)
-executor._assignments.open[0].call.begin()  # as before it was withdrawn from a batch
+executor._engines.all[0].dispatcher.waiting[0].call.begin()  # as before it was withdrawn from a batch
 executor.shutdown(wait=False, cancel_futures=True)
-locality.WAIT_MAX_S = 0
+executor._engines.all[0].dispatcher.waiting[0].inputs.wait_max_s = 0
 try:
     print(json.dumps(list(results)))
 finally:

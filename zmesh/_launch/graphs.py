@@ -16,7 +16,7 @@ from dask.task_spec import Alias, DataNode, Task, TaskRef
 from zmesh._base.user_modules import is_user_module
 from zmesh._launch import imports, report
 from zmesh._launch.routes import Route, StaysLocal
-from zmesh._parallel import worker_proxy
+from zmesh._parallel.actors import proxy
 from zmesh._runtime.values.code_names import assigned_names, global_names
 from zmesh._runtime.values.module_state import is_immutable
 from zmesh.util import dask as mesh_dask
@@ -52,7 +52,7 @@ def compute(original: Any, is_threaded: bool, dsk: Any, keys: Any, **options: An
         finally:
             report.is_local.reset(token)
     report.calls[0] += len(graph)
-    return mesh_dask.get(dsk, keys, zmesh_hosts=worker_proxy.used_hosts)
+    return mesh_dask.get(dsk, keys, zmesh_hosts=proxy.used_hosts)
 
 
 def _check_settings(packages: set[str]) -> None:

@@ -19,7 +19,7 @@ _executors: "weakref.WeakSet[Executor]" = weakref.WeakSet()
 
 def forward_to(executor: Executor) -> None:
     """Have Ctrl-C interrupt the calls of an executor that has none yet."""
-    executor._is_interruptible = True
+    executor._settings.is_interruptible = True
     _executors.add(executor)
     _start_listener()
 

@@ -88,7 +88,7 @@ def print_line(is_command: bool) -> None:
     has_pools = bool(calls[0] or local_pools or clusters)
     if not is_launched() or not (is_command or has_pools):
         return
-    hosts = len(getattr(sys.modules.get("zmesh._parallel.worker_proxy"), "used_hosts", ())) if calls[0] else 0
+    hosts = len(getattr(sys.modules.get("zmesh._parallel.actors.proxy"), "used_hosts", ())) if calls[0] else 0
     parts = [*dict.fromkeys(clusters), *local_pools]
     if calls[0] or not clusters:  # those of a cluster are not counted
         parts.insert(0, f"{counted(calls[0], 'call')} went to {counted(hosts, 'host')}")

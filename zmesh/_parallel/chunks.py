@@ -89,11 +89,19 @@ def flatten[R](chunks: Iterator[list[R]]) -> Iterator[R]:
 
 
 def iter_results[R](
-    waiting: "deque[AnyFuture[R]]", following: "Iterator[AnyFuture[R]]", deadline: float | None
+    waiting: "deque[AnyFuture[R]]",
+    following: "Iterator[AnyFuture[R]]",
+    deadline: float | None,
+    verify: Callable[[], None],
 ) -> Iterator[R]:
-    """Yield results in order, submitting one call from `following` after each. Cancel the remainder on exit."""
+    """Yield results in order, submitting one call from `following` after each. Cancel the remainder on exit.
+
+    Args:
+        verify: Called before each result; see `Refusals.verify`.
+    """
     try:
         while waiting:
+            verify()
             yield _result(waiting.popleft(), deadline)  # keeps no reference to the result
             waiting.extend(islice(following, 1))
     finally:

@@ -9,7 +9,7 @@ import sys
 from typing import Any
 
 from zmesh._api import internal
-from zmesh._parallel.locality import is_immutable
+from zmesh._parallel.actors.locality import is_immutable
 from zmesh._runtime.host.machine import is_loopback
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import ActorHandle

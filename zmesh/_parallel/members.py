@@ -6,10 +6,8 @@ index among the callable's *members*, the instances of the program's classes tha
 
 import itertools
 import operator
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
-
-from zmesh._runtime.values import serialization
 
 DEPTH_MAX = 5  # how deep in tuples, lists and dicts members are found, counted from `(args, kwargs)`
 _CONTAINERS = frozenset((tuple, list, dict))
@@ -48,9 +46,14 @@ def may_change_members(iterable: Iterable[Any]) -> bool:
 
 
 class Members:
-    """The members of one callable, which the caller keeps alive."""
+    """The members of one callable, which the caller keeps alive.
 
-    def __init__(self, instances: list[Any]) -> None:
+    Args:
+        split: The method of the pool's `Capturer`.
+    """
+
+    def __init__(self, instances: list[Any], split: Callable[[Any, str], tuple[Any, Any, list[Any]]]) -> None:
+        self._split = split
         self._indices = {id(instance): index for index, instance in enumerate(instances)}
         self._classes = {*map(type, instances)}
 
@@ -64,7 +67,7 @@ class Members:
 
     def _may_occur_in(self, value: Any) -> bool:
         try:
-            _, _, instances = serialization.pack_split(value, "an argument")
+            _, _, instances = self._split(value, "an argument")
         except Exception:  # sending it will report this
             return True
         return any(id(instance) in self._indices for instance in instances)

@@ -5,6 +5,7 @@ public methods, and do not call their `__init__`.
 """
 
 import itertools
+import operator
 import queue
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -12,17 +13,16 @@ from concurrent.futures import CancelledError, Future
 from functools import cached_property, partial
 from multiprocessing import TimeoutError as PoolTimeoutError
 from multiprocessing import pool as standard
+from types import FunctionType
 from typing import Any
 
-from zmesh._api import functions as api
-from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
-from zmesh._parallel import local_proxies
 from zmesh._parallel.chunks import call_each, chunks_of
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.slices import sliced
 from zmesh._parallel.stub import SentAsStub
+from zmesh._runtime.program import ray_mode
 
 IN_FLIGHT_MAX = 4096  # maximum number of unfinished calls of one `imap`
 
@@ -36,6 +36,7 @@ class AsyncResult(standard.AsyncResult[Any]):
         callback: Called with the result before `get` returns it.
         error_callback: Called with the exception before `get` raises it.
         calling_back: Held during a callback. The standard library calls those of a pool one at a time.
+        verify: Called before `get` returns; see `Refusals.verify`.
     """
 
     def __init__(
@@ -45,7 +46,9 @@ class AsyncResult(standard.AsyncResult[Any]):
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
         calling_back: "threading.RLock | None" = None,
+        verify: Callable[[], object] = tuple,
     ) -> None:
+        self._verify = verify
         self._joined, self._calling_back = joined, calling_back or threading.RLock()
         self._callbacks = callback, error_callback
         self._futures = futures
@@ -73,7 +76,7 @@ class AsyncResult(standard.AsyncResult[Any]):
             errors = (Future.exception(future) for future in self._futures if error_callback is None)
             self._error = next((error for error in errors if error is not None), None)
             if self._error is None:
-                self._value = self._joined([future.result() for future in self._futures])
+                self._value = self._joined([Future.result(future) for future in self._futures])
         except (Exception, CancelledError, SystemExit, KeyboardInterrupt) as error:
             self._error = error
         self._futures = []
@@ -97,6 +100,7 @@ class AsyncResult(standard.AsyncResult[Any]):
             raise PoolTimeoutError
         if self._error is not None:
             raise self._error
+        self._verify()
         return self._value
 
     def wait(self, timeout: float | None = None) -> None:
@@ -245,9 +249,10 @@ class Pool(SentAsStub, standard.Pool):
             max_tasks_per_child=maxtasksperchild,
             options=options,
         )
-        self._executor._initial.record()
-        self._executor._exits.delays_exit = False  # the standard library terminates a Pool at exit
+        self._executor._settings.awaits_workers = False  # the standard library terminates a Pool at exit
+        self._executor._engines.inherit_now()
         self._feeders: list[_Feeder] = []
+        self._last_sliced: tuple[Any, bool, Any] = None, False, None
         self._calling_back = threading.RLock()
         self._state = standard.RUN
 
@@ -293,10 +298,12 @@ class Pool(SentAsStub, standard.Pool):
     ) -> AsyncResult:
         """Like `apply`, but return an AsyncResult without blocking."""
         self._check_running()
-        if internal.has_ray_semantics():  # Ray pickles the arguments now, and the standard library later
+        if ray_mode.has_semantics():  # Ray pickles the arguments now, and the standard library later
+            from zmesh._api import functions as api
+
             args, kwds = api.get(api.put((tuple(args), kwds)))
         future = self._executor.submit(func, *args, **(kwds or {}))
-        return AsyncResult([future], lambda values: values[0], callback, error_callback, self._calling_back)
+        return self._result_of([future], operator.itemgetter(0), callback, error_callback)
 
     # Many calls.
 
@@ -344,18 +351,36 @@ class Pool(SentAsStub, standard.Pool):
     ) -> AsyncResult:
         self._check_running()
         items, executor = list(iterable), self._executor
-        local_proxies.check(items)
-        size = chunksize or -(-len(items) // (4 * executor._workers_expected())) or 1
-        may_slice = not chunksize and size > 1 and executor._max_tasks_per_child is None  # that limit counts chunks
-        captured: Any = executor._capture(sliced(func, is_star=is_star)) if may_slice else None
-        if may_slice and not captured.has_members_in(items):  # each chunk needs its own copy of those
-            futures = executor._submit_sliced(captured, chunks_of(items, size))
+        engines = executor._engines
+        may_slice = not chunksize and executor._max_tasks_per_child is None  # that limit counts chunks
+        may_slice = may_slice and len(items) > engines.max_workers
+        captured = engines.capture(self._sliced(func, is_star=is_star)) if may_slice else None
+        workers = engines.workers_expected()
+        size = chunksize or -(-len(items) // (4 * workers)) or 1
+        if captured is not None and not captured.has_members_in(items):  # each chunk needs its own copy of those
+            plain, _, _ = captured.for_arguments((), {})  # which maps can share
+            sizer = executor._sizer_for(plain)
+            if sizer.is_instant(len(items)):
+                size = -(-len(items) // workers)
+            futures = executor._submit_sliced(plain, sizer, chunks_of(items, size))
         else:
-            captured = executor._capture(partial(call_each if is_star else _each, func))
-            futures = [executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
-        result = AsyncResult(futures, _chained, callback, error_callback, self._calling_back)
+            captured = engines.capture(partial(call_each if is_star else _each, func))
+            futures = [executor._submit_captured(captured, (chunk,), {}) for chunk in chunks_of(items, size)]
+        result = self._result_of(futures, _chained, callback, error_callback)
         result._chunksize = size
         return result
+
+    def _sliced(self, func: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
+        """Return the same wrapper as for the previous map if possible, which need not be pickled again."""
+        previous, was_star, wrapper = self._last_sliced
+        if func is not previous or is_star != was_star:
+            wrapper = sliced(func, is_star=is_star)
+            self._last_sliced = (func, is_star, wrapper) if type(func) is FunctionType else (None, False, None)
+        return wrapper  # type: ignore[no-any-return]
+
+    def _result_of(self, futures: "list[Future[Any]]", joined: Any, callback: Any, error_callback: Any) -> AsyncResult:
+        verify = self._executor._settings.refusals.verify
+        return AsyncResult(futures, joined, callback, error_callback, self._calling_back, verify)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
         """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
@@ -370,9 +395,10 @@ class Pool(SentAsStub, standard.Pool):
     ) -> Iterator[Any]:
         self._check_running()
         chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
-        captured: Any = self._executor._capture(func if chunksize == 1 else partial(_each, func)).for_inputs(iterable)
+        executor = self._executor
+        current = executor._engines.capture_for_items(func if chunksize == 1 else partial(_each, func), [iterable])
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
-        feeder = _Feeder(partial(self._executor.submit, captured), items, ordered=ordered)
+        feeder = _Feeder(lambda item: executor._submit_captured(current(), (item,), {}), items, ordered=ordered)
         self._feeders = [other for other in self._feeders if other.thread.is_alive()] + [feeder]
         return feeder.results if chunksize == 1 else (result for chunk in feeder.results for result in chunk)
 
@@ -400,13 +426,13 @@ class Pool(SentAsStub, standard.Pool):
         for feeder in self._feeders:
             feeder.thread.join()
         self._executor.shutdown()
-        self._executor._refusals.check()
+        self._executor._settings.refusals.check()
 
     def __exit__(self, *exc: object) -> None:
         """Call `terminate`, and then raise as `join` does."""
         self.terminate()
         if not any(exc[:1]):
-            self._executor._refusals.check()
+            self._executor._settings.refusals.check()
 
 
 def _chained(chunks: list[list[Any]]) -> list[Any]:

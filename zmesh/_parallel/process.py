@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import multiprocessing
 import signal
 import sys
 import traceback
@@ -122,18 +123,22 @@ class Process:
         return f"<{type(self).__name__} name={self.name!r} {state}{' daemon' if self.daemon else ''}>"
 
 
-class _ProcessExecutor(Executor):
-    _delays_exit = False  # the program's exit handlers may be what ends the process
-    _is_interruptible = True
+class SpawnProcess(Process):
+    """A process that inherits no variables of modules."""
+
+    _context = multiprocessing.get_context("spawn")
 
 
 class _Run:
     """A process that has been started, as its parent sees it."""
 
     def __init__(self, process: Process) -> None:
-        self._executor = _ProcessExecutor(1, process._context, options={"scheduling_strategy": "SPREAD"})
+        self._executor = Executor(1, process._context, options={"scheduling_strategy": "SPREAD"})
+        settings = self._executor._settings
+        settings.awaits_calls = settings.awaits_workers = False  # the program's exit handlers may be what ends it
+        settings.is_interruptible = True
         self._signal = 0  # with which it was killed
-        captured: Any = self._executor._capture(partial(_bootstrap, copy.copy(process)))
+        captured: Any = self._executor._engines.capture(partial(_bootstrap, copy.copy(process)))
         if captured.error is not None:
             raise captured.error
         self._future = self._executor.submit(captured)
@@ -154,7 +159,7 @@ class _Run:
         return is_done
 
     def check(self) -> None:
-        self._executor._refusals.check()
+        self._executor._settings.refusals.check()
 
     def interrupt(self) -> None:
         if not self._executor._interrupt_workers():  # it has no handler yet

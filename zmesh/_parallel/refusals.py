@@ -1,6 +1,7 @@
 """Keeps a pool from ending in silence if the mesh could not run its calls, and the program never fetched a result."""
 
 import contextlib
+from collections.abc import Callable
 from concurrent import futures
 from types import TracebackType
 from typing import Any
@@ -16,6 +17,7 @@ from zmesh.exceptions import (
 )
 
 ERRORS_MAX = 10_000
+NO_MEMORY = "hosts share no memory. Pass large arrays with zmesh.put, and return results or write them to a file"
 
 
 class Refusals:
@@ -23,6 +25,12 @@ class Refusals:
 
     def __init__(self) -> None:
         self._errors: dict[int, tuple[BaseException, TracebackType | None]] = {}  # by `id`
+        self.compare_postponed: Callable[[bool], None] | None = None  # of forked workers; True for the last time
+
+    def verify(self, *, is_last: bool = False) -> None:
+        """Before a result is read, raise SerializationError if it may come from an old value of a large variable."""
+        if self.compare_postponed is not None:
+            self.compare_postponed(is_last)
 
     def add(self, error: BaseException) -> None:
         """Record an error, before its future gets it."""
@@ -51,12 +59,21 @@ class Refusals:
         errors, self._errors = list(self._errors.values()), {}
         if errors and all(error.__traceback__ is traceback for error, traceback in errors):
             raise errors[0][0]
+        self.verify(is_last=True)
 
 
 class Future(futures.Future[Any]):
-    """The future of a pool's call. zmesh's own code uses the base class's `exception`."""
+    """The future of a pool's call. zmesh's own code uses the base class's methods."""
 
     refusals: Refusals
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Return the call's result, or raise its error."""
+        try:
+            self.refusals.verify()
+            return super().result(timeout)
+        finally:
+            del self  # the traceback of the error has this frame
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the call's error, which then counts as seen."""

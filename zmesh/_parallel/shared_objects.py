@@ -8,6 +8,7 @@ from multiprocessing import sharedctypes
 from typing import Any, NoReturn
 
 from zmesh._parallel.managers import LastingManager, Proxy, QueueProxy
+from zmesh._parallel.refusals import NO_MEMORY
 
 
 class Queue(QueueProxy):
@@ -101,9 +102,6 @@ class SharedArray(Shared):
 
     def __iter__(self) -> Iterator[Any]:
         yield from self[:]
-
-
-NO_MEMORY = "hosts share no memory. Pass large arrays with zmesh.put, and return results or write them to a file"
 
 
 class _Locked:

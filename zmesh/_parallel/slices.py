@@ -8,15 +8,14 @@ Each chunk still has one outcome: its results, or the error of its first failing
 import functools
 import os
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future
 from time import perf_counter
 from typing import Any
 
 from zmesh._parallel.callables import Captured, keep_for_series
+from zmesh._parallel.calls import Call
 from zmesh._parallel.chunk_sizes import ChunkSizer
-from zmesh._parallel.worker_proxy import Call
 
 
 def run_slice(function: Any, is_star: bool, series: bytes, limit_s: float, items: Any) -> tuple[float, list[Any]]:
@@ -123,24 +122,28 @@ class Slice(Call):
     """A call for consecutive items of a chunk. It has no arguments until it is cut."""
 
     __slots__ = ("range",)
+    is_divisible = True
 
     def __init__(self, sliced_map: SlicedMap, chunk: _Chunk, start: int, stop: int) -> None:
         self.range = _Range(sliced_map, chunk, start, stop)
         super().__init__(sliced_map.function, (), {}, self.range)  # type: ignore[arg-type]
 
     def cut(self) -> "Slice | None":
-        """Prepare this call for sending. Return the items that it has no room for. Requires the Executor's lock."""
+        """Prepare this call for sending. Return the items that it has no room for. Requires the engine's lock."""
         own, stop = self.range, self.range.stop
         if not own.cancelled():
             own.stop = min(stop, own.start + own.map.sizer.size_for(own.map.items_left))
             self.args = own.map.series, own.map.sizer.overrun_s, own.chunk.items[own.start : own.stop]
         return Slice(own.map, own.chunk, own.stop, stop) if own.stop < stop else None
 
+    def calls_expected(self) -> int:
+        """Return about how many calls the map still needs."""
+        sliced_map = self.range.map
+        return sliced_map.items_left // sliced_map.sizer.size
 
-def calls_expected(calls: Iterable[Call]) -> int:
-    """Return about how many calls the maps of these slices still need."""
-    maps = {call.range.map for call in calls if type(call) is Slice}
-    return sum(sliced_map.items_left // sliced_map.sizer.size for sliced_map in maps)
+    def has_failed(self) -> bool:
+        """Return whether an item of the chunk has failed."""
+        return self.range.chunk.error is not None
 
 
 def record_overhead(calls: Sequence[Call], seconds: float) -> None:
@@ -148,18 +151,3 @@ def record_overhead(calls: Sequence[Call], seconds: float) -> None:
     ranges = [call.range for call in calls if type(call) is Slice and call.range.seconds is not None]
     if ranges and len(ranges) == len(calls) and ranges[-1].map.items_left:  # or the next map may have begun
         ranges[-1].map.sizer.record_overhead((seconds - sum(one.seconds or 0.0 for one in ranges)) / len(ranges))
-
-
-def any_chunk_failed(calls: Iterable[Call]) -> bool:
-    """Return whether one of these calls is a slice of a chunk that has failed."""
-    return any(type(call) is Slice and call.range.chunk.error is not None for call in calls)
-
-
-def cut_front(calls: deque[Call], count: int) -> int:
-    """Prepare up to `count` calls at the front of a queue for sending, and return their number."""
-    index = 0
-    while index < min(count, len(calls)):
-        if type(call := calls[index]) is Slice and (rest := call.cut()):
-            calls.insert(index + 1, rest)
-        index += 1
-    return index

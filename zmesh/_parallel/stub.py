@@ -7,7 +7,7 @@ A function often reaches its pool without using it, for example through a global
 
 from typing import Any, NoReturn, SupportsIndex
 
-from zmesh._runtime.values.serialization import current_pickle
+from zmesh._runtime.values.state import THREAD
 
 _SIZES = ("_max_workers", "_processes", "size")
 _PICKLING_METHODS = ("__reduce__", "__getstate__")
@@ -19,12 +19,17 @@ class SentAsStub:
     __reduce__ = object.__reduce__  # that of the standard Pool would reject `copy.copy` and ignore `__getstate__`
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        is_custom = any(getattr(type(self), name) is not getattr(object, name) for name in _PICKLING_METHODS)
-        if is_custom or current_pickle() is None:
-            return super().__reduce_ex__(protocol)
-        sizes = {name: getattr(self, name) for name in _SIZES if hasattr(self, name)}
-        is_method = {name: callable(getattr(type(self), name, None)) for name in dir(self) if not name.startswith("__")}
-        return PoolStub, (type(self).__name__, is_method), sizes
+        reduced = reduce_to_stub(self) if THREAD.ref_lists else NotImplemented
+        return super().__reduce_ex__(protocol) if reduced is NotImplemented else reduced
+
+
+def reduce_to_stub(pool: SentAsStub) -> Any:
+    """Return the reduce tuple of a pool's stub, or NotImplemented if its class has its own pickling."""
+    if any(getattr(type(pool), name) is not getattr(object, name) for name in _PICKLING_METHODS):
+        return NotImplemented
+    sizes = {name: getattr(pool, name) for name in _SIZES if hasattr(pool, name)}
+    is_method = {name: callable(getattr(type(pool), name, None)) for name in dir(pool) if not name.startswith("__")}
+    return PoolStub, (type(pool).__name__, is_method), sizes
 
 
 class PoolStub:

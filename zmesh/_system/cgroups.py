@@ -7,6 +7,7 @@ Source: cgroups(7), and the kernel's admin-guide/cgroup-v2 and admin-guide/cgrou
 """
 
 import contextlib
+import math
 import os
 
 from zmesh import _system
@@ -15,6 +16,15 @@ PROC = "/proc/self"
 _UNLIMITED_BYTES = 1 << 62  # version 1 reports "no limit" as a number just below 2**63
 # Version 1 has both spellings; those with `total_` include the descendants, as its usage does.
 _FILE_CACHE = (("total_inactive_file", "total_active_file"), ("inactive_file", "active_file"))
+
+
+def usable_cpus() -> int:
+    """Return the number of CPUs that this process may use.
+
+    This is the size of the CPU affinity mask or the cgroup's CPU quota, whichever is smaller, rounded up.
+    """
+    allowed = len(_system.allowed_cpus())
+    return math.ceil(min(allowed, cpu_limit() or allowed))
 
 
 def cpu_limit() -> float | None:

@@ -4,17 +4,13 @@ import itertools
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._base.lazy import lazy_exports
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._options.limits import lasting_namespace
 from zmesh.exceptions import ConfigError
-from zmesh.remote_function import RemoteFunction
 
 # As in Ray, the attribute `zmesh.util.placement_group` is the function. `from` imports still find the module.
-from zmesh.util import scheduling_strategies
-from zmesh.util.actor_pool import ActorPool
 from zmesh.util.placement_group import (
     PlacementGroup,
     get_current_placement_group,
@@ -23,9 +19,9 @@ from zmesh.util.placement_group import (
     placement_group_table,
     remove_placement_group,
 )
-from zmesh.util.serialization import deregister_serializer, inspect_serializability, register_serializer
 
-if TYPE_CHECKING:  # at run time each module is imported when it is first used
+if TYPE_CHECKING:  # at run time each of these is imported when it is first used
+    from zmesh.remote_function import RemoteFunction
     from zmesh.util import barrier as barrier
     from zmesh.util import checkpoint as checkpoint
     from zmesh.util import collective as collective
@@ -34,10 +30,18 @@ if TYPE_CHECKING:  # at run time each module is imported when it is first used
     from zmesh.util import metrics as metrics
     from zmesh.util import multiprocessing as multiprocessing
     from zmesh.util import queue as queue
+    from zmesh.util import scheduling_strategies as scheduling_strategies
     from zmesh.util import semaphore as semaphore
     from zmesh.util import state as state
+    from zmesh.util.actor_pool import ActorPool
+    from zmesh.util.serialization import deregister_serializer, inspect_serializability, register_serializer
 
+_EXPORTS = {
+    "zmesh.util.actor_pool": ("ActorPool",),
+    "zmesh.util.serialization": ("deregister_serializer", "inspect_serializability", "register_serializer"),
+}
 _MODULES = (
+    "actor_pool",
     "barrier",
     "checkpoint",
     "collective",
@@ -46,7 +50,9 @@ _MODULES = (
     "metrics",
     "multiprocessing",
     "queue",
+    "scheduling_strategies",
     "semaphore",
+    "serialization",
     "state",
 )
 
@@ -69,7 +75,7 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:  # with a __getattr__, type checkers would accept any name
-    __getattr__, _ = lazy_exports(__name__, {}, _MODULES)
+    __getattr__, _ = lazy_exports(__name__, _EXPORTS, _MODULES)
 
 
 def get_node_ip_address() -> str:
@@ -79,6 +85,8 @@ def get_node_ip_address() -> str:
         >>> zmesh.util.get_node_ip_address()
         '127.0.0.1'
     """
+    from zmesh._api import cluster
+
     address: str = cluster.nodes()[0]["NodeManagerAddress"]
     return address
 
@@ -130,7 +138,7 @@ def as_completed(
 
 
 def map_unordered(
-    fn: RemoteFunction[..., Any],
+    fn: "RemoteFunction[..., Any]",
     items: Iterable[Any],
     *,
     backpressure_size: int | None = 100,
@@ -155,6 +163,8 @@ def map_unordered(
         >>> sorted(zmesh.util.map_unordered(zmesh.remote(abs), [-1, -2]))
         [1, 2]
     """
+    from zmesh.remote_function import RemoteFunction
+
     as_integer("chunk_size", chunk_size, 1, INT32_MAX)
     if backpressure_size is not None:
         backpressure_size = as_integer("backpressure_size", backpressure_size, 1, INT32_MAX)

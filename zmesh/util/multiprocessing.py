@@ -1,6 +1,7 @@
 """A substitute for the module `multiprocessing`, whose processes run on all hosts of the mesh."""
 
 import multiprocessing as standard
+import sys
 import types
 from functools import partial
 from multiprocessing import (
@@ -15,13 +16,31 @@ from multiprocessing import (
     set_forkserver_preload,
     set_start_method,
 )
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from zmesh._api import internal
-from zmesh._parallel.managers import LastingManager, Manager
+from zmesh._base.lazy import lazy_exports
+from zmesh._parallel.forked import safety
 from zmesh._parallel.pool import AsyncResult, IMapIterator, Pool
-from zmesh._parallel.process import Process, active_children
-from zmesh._parallel.shared_objects import NO_MEMORY, Queue, Shared, SharedArray
+from zmesh._parallel.refusals import NO_MEMORY
+from zmesh._system.cgroups import usable_cpus
+
+if TYPE_CHECKING:  # at run time these are imported on first use, since a pool may need no mesh
+    from zmesh._parallel.managers import Manager
+    from zmesh._parallel.process import Process, active_children
+    from zmesh._parallel.shared_objects import Queue
+    from zmesh._parallel.synchronization import (
+        Array,
+        Barrier,
+        BoundedSemaphore,
+        Condition,
+        Event,
+        JoinableQueue,
+        Lock,
+        RLock,
+        Semaphore,
+        SimpleQueue,
+        Value,
+    )
 
 __all__ = [
     "Array",
@@ -53,78 +72,50 @@ _ABSENT = {
     **dict.fromkeys(("RawArray", "RawValue", "sharedctypes"), NO_MEMORY),
     **dict.fromkeys(("Pipe", "connection"), "a pipe connects the processes of one host. Use a Queue"),
 }
-
-JoinableQueue = SimpleQueue = Queue
+_EXPORTS = {
+    "zmesh._parallel.managers": ("Manager",),
+    "zmesh._parallel.process": ("Process", "active_children"),
+    "zmesh._parallel.shared_objects": ("Queue",),
+    "zmesh._parallel.synchronization": (
+        *("Array", "Barrier", "BoundedSemaphore", "Condition", "Event", "JoinableQueue"),
+        *("Lock", "RLock", "Semaphore", "SimpleQueue", "Value"),
+    ),
+}
+_export, _ = lazy_exports(__name__, _EXPORTS)
 
 
 def cpu_count() -> int:
     """Return the number of CPUs in the mesh."""
+    if safety.is_alone():
+        return usable_cpus()
+    from zmesh._api import internal
+
     return max(1, int(sum(internal.node_cpus().values())) + internal.planned_pool_cpus())
 
 
-def Lock() -> Any:
-    """Return a lock that works on all hosts."""
-    return LastingManager().Lock()
+class _Context(types.SimpleNamespace):
+    """Has the names of this module."""
 
+    def __getattr__(self, name: str) -> Any:
+        if name == "Process" and self.get_start_method() != "fork":
+            from zmesh._parallel.process import SpawnProcess
 
-def RLock() -> Any:
-    """Return a reentrant lock that works on all hosts."""
-    return LastingManager().RLock()
-
-
-def Semaphore(value: int = 1) -> Any:
-    """Return a semaphore that works on all hosts."""
-    return LastingManager().Semaphore(value)
-
-
-def BoundedSemaphore(value: int = 1) -> Any:
-    """Return a bounded semaphore that works on all hosts."""
-    return LastingManager().BoundedSemaphore(value)
-
-
-def Condition(lock: Any = None) -> Any:
-    """Return a condition that works on all hosts."""
-    return LastingManager().Condition(lock)
-
-
-def Event() -> Any:
-    """Return an event that works on all hosts."""
-    return LastingManager().Event()
-
-
-def Barrier(parties: int, action: Any = None, timeout: float | None = None) -> Any:
-    """Return a barrier that works on all hosts. `action` runs in the actor that holds it."""
-    return LastingManager().Barrier(parties, action, timeout)
-
-
-def Value(typecode_or_type: Any, *args: Any, lock: Any = True) -> Any:
-    """Return a ctypes value that processes on all hosts can read and assign."""
-    return Shared(typecode_or_type, None, args, lock)
-
-
-def Array(typecode_or_type: Any, size_or_initializer: Any, *, lock: Any = True) -> Any:
-    """Return a ctypes array whose items processes on all hosts can read and assign."""
-    if isinstance(size_or_initializer, int):
-        return SharedArray(typecode_or_type, size_or_initializer, (), lock)
-    return SharedArray(typecode_or_type, len(size_or_initializer), tuple(size_or_initializer), lock)
+            return SpawnProcess
+        if name not in __all__:
+            raise AttributeError(f"the context has no {name}")
+        return getattr(sys.modules[__name__], name)
 
 
 def get_context(method: str | None = None) -> Any:
     """Return an object with the names of this module. With "spawn" or "forkserver", its processes inherit nothing."""
     context = standard.get_context(method or "fork")
-    names = {name: globals()[name] for name in __all__} | {value.__name__: value for value in _STANDARD}
-    names["Pool"] = partial(Pool, context=context)
-    names["Process"] = Process if context.get_start_method() == "fork" else SpawnProcess
-    return types.SimpleNamespace(**names | {"get_start_method": context.get_start_method})
-
-
-class SpawnProcess(Process):
-    """A process that inherits no variables of modules."""
-
-    _context = standard.get_context("spawn")
+    names = {value.__name__: value for value in _STANDARD}
+    return _Context(**names | {"Pool": partial(Pool, context=context), "get_start_method": context.get_start_method})
 
 
 def __getattr__(name: str) -> Any:
+    if name in __all__:
+        return _export(name)
     reason = f": {_ABSENT[name]}" if name in _ABSENT else ""
     error = ImportError if reason else AttributeError  # `from ... import` would drop the text of an AttributeError
     raise error(f"{__name__} has no {name}{reason}")

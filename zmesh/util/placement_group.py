@@ -1,11 +1,12 @@
-"""Placement groups: resources for several tasks or actors, reserved atomically on one or more nodes."""
+"""Placement groups: resources for several tasks or actors, reserved atomically on one or more nodes.
+
+`zmesh.util` always imports this module, also for a pool that needs no mesh, so the session is imported only on use.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from zmesh import runtime_context
 from zmesh._api import functions as api
-from zmesh._api.cluster import resolve_addresses
 from zmesh._options import labels
 from zmesh._options.limits import is_address_resource, is_amount, is_text
 from zmesh._wire.constraints import NODE, UNIT, is_constraint
@@ -139,6 +140,8 @@ def create_owned_group(
     specs = validate_bundles(bundles, strategy)
     shapes = _shapes(specs)
     if is_here:
+        from zmesh import runtime_context
+
         shapes[0][f"{NODE}{runtime_context.get_runtime_context().get_node_id()}"] = 1
     return PlacementGroup(api.auto_init().groups.create("", strategy, shapes, own=True), specs)
 
@@ -157,6 +160,8 @@ def validate_bundles(bundles: Any, strategy: Any) -> list[dict[str, float]]:
 
 
 def _shapes(specs: list[dict[str, float]]) -> list[dict[str, int]]:
+    from zmesh._api.cluster import resolve_addresses
+
     return resolve_addresses([{name: max(1, round(amount * UNIT)) for name, amount in spec.items()} for spec in specs])
 
 
@@ -269,6 +274,8 @@ def get_current_placement_group() -> PlacementGroup | None:
         >>> zmesh.util.get_current_placement_group() is None
         True
     """
+    from zmesh import runtime_context
+
     group = runtime_context.current_group()
     return (
         None

@@ -1,8 +1,8 @@
 """The work that interfaces hold back is reported to pools with the resources that it will request."""
 
 import zmesh
+from zmesh._parallel.actors.placement import Placement
 from zmesh._parallel.parallel_map import needs_of
-from zmesh._parallel.placement import Placement
 
 
 def test_held_work_names_its_accelerator_type():

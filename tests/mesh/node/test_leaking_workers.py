@@ -9,7 +9,7 @@ import pytest
 import zmesh
 from tests.mesh.nodes import nodes  # noqa: F401
 from zmesh._core.scheduling.leaks import Leaks
-from zmesh._parallel.worker_proxy import WorkerProxy
+from zmesh._parallel.actors.proxy import WorkerProxy
 
 
 @pytest.mark.slow

@@ -1,14 +1,16 @@
 """Generates small scripts from seeds, runs them as `__main__`, and compares zmesh with a reference.
 
-    python generated_scripts.py readers|pools FIRST_SEED COUNT [ROUTE...]
+    python generated_scripts.py readers|pools|forked-readers|forked-pools FIRST_SEED COUNT [ROUTE...]
 
 prints the source of each script whose results differ, and exits with 1 if there is one.
 
 A *readers* script has functions that read its state in many ways, and changes that state between calls. The reference
 is the same call in the script's own process. A *pools* script has an initializer and calls that write the state in the
-worker. The reference is ProcessPoolExecutor.
+worker. The reference is ProcessPoolExecutor. The *forked* kinds run each script in a new process without a mesh,
+so that its pools fork their workers.
 """
 
+import os
 import random
 import sys
 
@@ -76,6 +78,20 @@ zmesh.init(num_cpus=1)
 applier, executor, pool = Applier.remote(), zmesh.Executor(1), Pool(1)
 """
 
+FORKED_PRELUDE = """
+import concurrent.futures, dataclasses, functools, multiprocessing
+import numpy, zmesh
+from zmesh.util.multiprocessing import Pool
+
+def later(future):
+    return future.result
+
+def call(function):
+    return function(0)
+
+executor, pool = zmesh.Executor(1), Pool(2)
+"""
+
 # {kind of state: (definition, expression that reads it, statements that change it)}; N is its number, V a value.
 STATES = {
     "global": ("xN = V", "xN", ["xN = V"]),
@@ -136,6 +152,11 @@ ROUTES = {
     "Pool.apply_async": "pool.apply_async(fN, [0]).get",
     "Pool.imap": "pool.imap(fN, [0]).__next__",
 }
+FORKED_ROUTES = (
+    *(route for name, route in ROUTES.items() if name.startswith(("Executor", "Pool"))),
+    "pool.map(fN, [0] * 9).pop",
+    "[executor.submit(call, fN).result()].pop",  # an argument is pickled later, so the script must wait
+)
 LIBRARIES = {"joblib": "[in_joblib(fN)].pop", "data": "[in_data(fN)].pop", "tune": "[in_tune(fN)].pop"}
 REMOTES = """tN = zmesh.remote(fN)
 uN = zmesh.remote(lambda: fN(0))
@@ -210,7 +231,7 @@ def states_of(seed, rng, kinds):
     return lines, reads, changes
 
 
-def readers(seed, routes):
+def readers(seed, routes, *, is_forked=False):
     rng = random.Random(seed)
     lines, reads, changes = states_of(seed, rng, list(STATES))
     routes = rng.sample(routes, min(3, len(routes)))  # few, so that each is used again after a change
@@ -221,7 +242,11 @@ def readers(seed, routes):
         body = f"repr([{', '.join(rng.sample(reads, rng.randint(1, len(reads))))}])"
         template = rng.choice(list(CALLABLES.values()))
         remotes = REMOTES.replace("SOURCE", rng.choice(sources).replace("SN", rng.choice(["SN", "LN"])))
-        lines += [template.replace("N", number).replace("BODY", body), remotes.replace("N", number)]
+        if is_forked and "class" not in template and rng.random() < 0.3:  # the callable is defined after the fork
+            lines.append("executor.submit(int).result(), pool.apply(int)")
+        lines.append(template.replace("N", number).replace("BODY", body))
+        if not is_forked:
+            lines.append(remotes.replace("N", number))
         if "pN" in template:
             changes.append(("pN[0] = V", number))
     lines.append("expected, pending = [], []")
@@ -263,20 +288,46 @@ def pools(seed, _):
     return "\n".join(lines)
 
 
+def problem_of(script):
+    space = vars(sys.modules["__main__"])
+    try:
+        exec(script, space)
+    except Exception as error:
+        return repr(error)
+    return space["found"] != space["expected"] and f"found    {space['found']}\nexpected {space['expected']}"
+
+
+def main_forked(kind, seeds):
+    """Only a class that is defined after the fork may make a pool use actors."""
+    import numpy  # noqa: F401
+
+    import zmesh.util.multiprocessing  # noqa: F401
+
+    failures = 0
+    for seed in seeds:
+        script = readers(seed, FORKED_ROUTES, is_forked=True) if kind == "forked-readers" else pools(seed, None)
+        if not os.fork():
+            problem = problem_of(FORKED_PRELUDE + script)
+            if "zmesh._runtime.session.session" in sys.modules and "class" not in script.partition("apply(int)")[2]:
+                problem = problem or "the workers were not forked"
+            if problem:
+                print(f"# seed {seed}\n{script}\n{problem}\n")
+            sys.exit(bool(problem))
+        failures += bool(os.wait()[1])
+    print(f"{len(seeds) - failures} of {len(seeds)} agree")
+    return bool(failures)
+
+
 def main(kind, first, count, *libraries):
+    if kind.startswith("forked"):
+        return main_forked(kind, range(int(first), int(first) + int(count)))
     routes = [LIBRARIES[name] for name in libraries] or [*ROUTES.values(), *map("later_ref({})".format, REF_ROUTES)]
     seeds = range(int(first), int(first) + int(count))
     scripts = {seed: {"readers": readers, "pools": pools}[kind](seed, routes) for seed in seeds}
-    space = vars(sys.modules["__main__"])
-    exec(PRELUDE, space)
+    exec(PRELUDE, vars(sys.modules["__main__"]))
     failures = 0
     for seed, script in scripts.items():
-        try:
-            exec(script, space)
-            problem = space["found"] != space["expected"] and f"found    {space['found']}\nexpected {space['expected']}"
-        except Exception as error:
-            problem = repr(error)
-        if problem:
+        if problem := problem_of(script):
             failures += 1
             print(f"# seed {seed}\n{script}\n{problem}\n")
     print(f"{len(scripts) - failures} of {len(scripts)} agree")

@@ -22,6 +22,12 @@ def test_calls_see_the_scripts_state_at_submission(first, count):
     agree("readers", first, count)
 
 
+@pytest.mark.parametrize("kind", ["forked-readers", "forked-pools"])
+@pytest.mark.parametrize(("first", "count"), [(0, 25), pytest.param(25, 300, marks=pytest.mark.slow)])
+def test_forked_workers_follow_the_same_rules(kind, first, count):
+    agree(kind, first, count)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("library", "count"), [("joblib", 15), ("data", 10), ("tune", 3)])
 def test_library_calls_see_script_variables_as_they_were_at_submission(library, count):

@@ -23,7 +23,7 @@ import zmesh
 from tests.processes import gone
 from tests.until import until
 from zmesh._api import internal
-from zmesh._parallel.worker_proxy import BATCH_MAX, WorkerProxy
+from zmesh._core.pools.workers import BATCH_MAX, Worker
 from zmesh._runtime.session.session import get_current
 from zmesh.exceptions import SerializationError, TaskCancelledError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -119,21 +119,19 @@ def test_calls_batched_behind_a_crashing_call_run_on_another_worker(tmp_path: pa
 @pytest.fixture
 def batched(monkeypatch):
     """Send all queued calls at once, however long the previous ones took."""
-    record_batch = WorkerProxy.record_batch
-    monkeypatch.setattr(WorkerProxy, "record_batch", lambda worker, *_: record_batch(worker, BATCH_MAX, 0.0))
+    record_batch = Worker.record_batch
+    monkeypatch.setattr(Worker, "record_batch", lambda worker, *_: record_batch(worker, BATCH_MAX, 0.0, 1.0))
 
 
 @pytest.mark.usefixtures("batched")
 @pytest.mark.parametrize("raises", [False, True])
 def test_a_call_that_starts_while_it_is_withdrawn_keeps_its_outcome(tmp_path, monkeypatch, raises):
-    started, go, wait = tmp_path / "started", tmp_path / "go", zmesh.wait
+    started, go, withdraw = tmp_path / "started", tmp_path / "go", internal.withdraw_call
 
-    def wait_until_it_has_started(*args, **kwargs):
-        ready, late = wait(*args, **kwargs)
-        if len(late) > 1:
-            go.touch()
-            until(started.exists)
-        return ready, late
+    def withdraw_once_it_has_started(ref):
+        go.touch()
+        until(started.exists)
+        withdraw(ref)
 
     def overtake_the_withdrawal():
         subtask = zmesh.remote(num_cpus=0)(wait_for).remote(tmp_path / "withdrawn")
@@ -145,7 +143,7 @@ def test_a_call_that_starts_while_it_is_withdrawn_keeps_its_outcome(tmp_path, mo
     with zmesh.Executor(max_workers=1) as executor:
         busy = executor.submit(wait_for, tmp_path / "queued")
         until(busy.running)
-        monkeypatch.setattr("zmesh._api.functions.wait", wait_until_it_has_started)
+        monkeypatch.setattr(internal, "withdraw_call", withdraw_once_it_has_started)
         executor.submit(wait_for, go)
         late = executor.submit(overtake_the_withdrawal)
         (tmp_path / "queued").touch()

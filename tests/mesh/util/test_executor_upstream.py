@@ -75,12 +75,22 @@ class Context:
 class Executor(zmesh.Executor):
     @property
     def _processes(self) -> list[Any]:
-        until(lambda: len(self._active) == self._busy and all(line.started for line in self._active))
-        return self._active + self._idle
+        self._await_dispatch()
+        return list(self._engines.all[0].dispatcher.workers)
+
+    def _await_dispatch(self) -> None:
+        (engine,) = self._engines.all
+
+        def is_dispatched() -> bool:
+            with engine.lock:
+                is_assigned = not (engine.dispatcher.queue and engine.dispatcher.has_room)
+                return is_assigned and all(worker.is_started for worker in engine.dispatcher.workers)
+
+        until(is_dispatched)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         if cancel_futures:  # CPython's pool has always started some calls by now; our thread may not have run yet
-            until(lambda: self._active or not self._busy)
+            self._await_dispatch()
         super().shutdown(wait, cancel_futures=cancel_futures)
 
 

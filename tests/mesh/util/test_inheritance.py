@@ -16,6 +16,7 @@ else:
     import zmesh
     from zmesh import Executor
     from zmesh.util.multiprocessing import Pool
+if sys.argv[1] in ("zmesh", "ray"):
     zmesh.init("local", num_cpus=2, ray_semantics=sys.argv[1] == "ray")
 """
 

@@ -124,7 +124,7 @@ def test_a_closed_pool_rejects_new_calls() -> None:
 def test_terminate_stops_running_calls(tmp_path: pathlib.Path) -> None:
     with Pool(1) as pool:
         result = pool.apply_async(wait_for, (tmp_path / "never",))
-        until(lambda: pool._executor._active)
+        until(lambda: pool._executor._engines.all[0].dispatcher.workers)
     with pytest.raises(BrokenProcessPool):
         result.get(timeout=60)
 

@@ -15,7 +15,10 @@ upstream = cpython.load("_test_multiprocessing")
 EXCLUDED = {  # {excluded test: reason}
     **dict.fromkeys(("test_kill", "test_terminate"), "they call the standard class's methods"),
     **dict.fromkeys(("test_interrupt", "test_interrupt_no_handler"), "likewise; test_processes.py covers them"),
-    "test_forkserver_without_auth_fails": "it tests the standard fork server",
+    **{
+        f"test_forkserver_{case}": "it tests the standard fork server"
+        for case in ("auth_is_enabled", "without_auth_fails")
+    },
     **{f"TestLockWithManager.test_{kind}_locked_2processes": "it skips" for kind in ("lock", "rlock")},
     **dict.fromkeys(("test_process", "test_sentinel", "test_many_processes"), "they need the process's pid or pipe"),
     **dict.fromkeys(("test_rawvalue", "test_rawarray"), "hosts share no memory"),

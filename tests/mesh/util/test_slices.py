@@ -41,8 +41,9 @@ def test_generated_schedules_give_the_serial_outcome(seed):
     while queue or running:
         if queue and (not running or rng.random() < 0.4):
             sliced_map.sizer.size = rng.randint(1, 40)
-            batch = [queue.popleft() for _ in range(slices.cut_front(queue, rng.randint(1, 4)))]
-            running += [call for call in batch if call.begin()]
+            call = queue.popleft()
+            queue.extendleft(filter(None, [call.cut()]))
+            running += [call] if call.begin() else []
             continue
         call = running.pop(rng.randrange(len(running)))
         if rng.random() < 0.2:

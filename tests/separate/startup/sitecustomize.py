@@ -38,13 +38,14 @@ def worker_nodes(settings):
 
     from zmesh import lifecycle
     from zmesh._runtime.host import capacity
+    from zmesh._system import cgroups
 
     layout = json.loads(os.environ[LAYOUT])
     settings = settings | {"trusted_network": True}
     capacity.total_resources(settings)  # invalid settings raise the usual errors
     capacity.store_bytes(settings)
     capacity.spill_settings(settings)
-    cpus = capacity.cpus() if settings.get("num_cpus") is None else settings["num_cpus"]
+    cpus = cgroups.usable_cpus() if settings.get("num_cpus") is None else settings["num_cpus"]
     first = {key: settings.get(key) for key in (*NOTHING, "memory", "store_bytes")} | {"num_cpus": cpus - cpus // 2}
     shares = [first, first | NOTHING | {"num_cpus": cpus // 2}]
     with contextlib.ExitStack() as started:
@@ -105,7 +106,16 @@ def connect(original, name, settings, **options):
     return session
 
 
-REPLACEMENTS = {"zmesh._runtime.host.processes": start_node, "zmesh._runtime.connect.connect": connect}
+def is_alone(original):
+    """Replace `safety.is_alone`, so that pools use the other hosts."""
+    return LAYOUT not in os.environ and original()
+
+
+REPLACEMENTS = {
+    "zmesh._runtime.host.processes": start_node,
+    "zmesh._runtime.connect.connect": connect,
+    "zmesh._parallel.forked.safety": is_alone,
+}
 
 
 def patch(module):

@@ -96,7 +96,7 @@ def _packages() -> list[Check]:
 
 def _cpus() -> Check:
     total, allowed, quota = os.cpu_count() or 1, len(_system.allowed_cpus()), cgroups.cpu_limit()
-    details = f"{capacity.cpus()} of {total}"
+    details = f"{cgroups.usable_cpus()} of {total}"
     if quota is not None and quota < allowed:
         details += f", limited by a cgroup quota of {quota:g}"
     elif allowed < total:

@@ -1,6 +1,5 @@
 """Detects this machine's CPUs, memory and disk space, and validates the settings that give a node its share."""
 
-import math
 import os
 from typing import Any
 
@@ -18,15 +17,6 @@ COMPRESSIONS = ("none", "lz4")
 SPILL_BYTES_MAX = 1 << 62  # effectively unlimited: by default, spilling may use the whole disk
 MEMORY_LIMIT_MIN = 16 << 20
 STORE_FRACTION = 0.3  # the object store's default share of usable memory, as in Ray
-
-
-def cpus() -> int:
-    """Return the number of CPUs that this process may use.
-
-    This is the size of the CPU affinity mask or the cgroup's CPU quota, whichever is smaller, rounded up.
-    """
-    allowed = len(_system.allowed_cpus())
-    return math.ceil(min(allowed, cgroups.cpu_limit() or allowed))
 
 
 def physical_memory_bytes() -> int:
@@ -58,7 +48,7 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
     """
     usable_bytes = min(filter(None, (memory_bytes(), memory_limit(settings))), default=0)
     amounts: dict[str, Any] = {
-        "CPU": cpus() if settings.get("num_cpus") is None else settings["num_cpus"],
+        "CPU": cgroups.usable_cpus() if settings.get("num_cpus") is None else settings["num_cpus"],
         "GPU": len(gpus.visible()) if settings.get("num_gpus") is None else settings["num_gpus"],
         "memory": usable_bytes if settings.get("memory") is None else settings["memory"],
     }

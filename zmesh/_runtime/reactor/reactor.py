@@ -292,6 +292,13 @@ class Reactor:
                 if waiter.satisfied and waiter.sleeping:
                     self._wake(waiter)
 
+    def satisfy(self, waiter: Waiter) -> None:
+        """End another thread's wait."""
+        with self.lock:
+            waiter.satisfied = True
+            if waiter.sleeping:
+                self._wake(waiter)
+
     def _wake(self, waiter: Waiter) -> None:
         """Wake the thread that is blocked in `wait` on this waiter."""
         if waiter is self._leading:

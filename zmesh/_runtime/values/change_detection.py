@@ -312,14 +312,20 @@ def _file_of(name: str, module: Any) -> str:
 
 def reload_first(modules: dict[str, int], value: Any) -> Call:
     """Wrap a value so that its receiver reloads the edited modules before unpickling it."""
-    return Call(_second, Call(_reload, modules), value)
+    return Call(_second, Call(reload_edited, modules), value)
 
 
 def _second(_: Any, value: Any) -> Any:
     return value
 
 
-def _reload(modules: dict[str, int]) -> None:
+def mark_reloaded(modules: dict[str, int]) -> None:
+    """In a fork of the program, record that it has these versions of `edited_modules` already."""
+    _modules.versions.update(modules)
+
+
+def reload_edited(modules: dict[str, int]) -> None:
+    """In a worker, reload the modules of which `edited_modules` has returned other versions in the program."""
     for name, version in modules.items():
         if _modules.versions.get(name) != version:
             _modules.versions[name] = version

@@ -122,7 +122,7 @@ def pack(
             return Packed(chunks, [], refs, sum(map(len, chunks)))
         buffers = list(map(pickle.PickleBuffer.raw, pickle_buffers))
     except Exception as error:
-        raise _unpicklable(value, what, error) from error
+        raise unpicklable(value, what, error) from error
     finally:
         stack.pop()
     return Packed(chunks, buffers, refs, sum(map(len, buffers), sum(map(len, chunks))))
@@ -152,7 +152,7 @@ def _pack_with(dumps: Callable[..., bytes], value: Any, what: str, **options: An
             data = dumps(value, pickle_buffers.append, **options)
         buffers = [buffer.raw() for buffer in pickle_buffers]
     except Exception as error:
-        raise _unpicklable(value, what, error) from error
+        raise unpicklable(value, what, error) from error
     return Packed([data], buffers, refs, len(data) + sum(view.nbytes for view in buffers))
 
 
@@ -228,7 +228,8 @@ def _dump_by_name(pickler_class: type[pickle.Pickler], value: Any, buffer_callba
     return file
 
 
-def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
+def unpicklable(value: Any, what: str, error: Exception) -> Exception:
+    """Return the error to raise for a value whose pickling has raised this one."""
     if isinstance(error, MemoryError) or is_from_handler(error):
         return error
     if isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError):
@@ -312,7 +313,7 @@ def dumps_function(
             chunks = _dump(value, refs, buffers, captured=captured)
     except Exception as error:
         name = what or getattr(first, "__qualname__", None) or type(first).__qualname__
-        raise _unpicklable(first, name, error) from error
+        raise unpicklable(first, name, error) from error
     if captured is not None:
         captured.add_callable(first)
         captured.complete()

@@ -119,11 +119,16 @@ class Postponement:
     def error(self) -> SerializationError:
         """Return the error for a call of this period."""
         self._is_reported = True
-        return SerializationError(
-            f"`{self.name}` was changed in place, but is too large to compare before every call, so the latest calls "
-            "may have got its old value. Assign a new object instead, or store it with zmesh.put() and pass the ref",
-            self.name,
-        )
+        return changed_in_place(self.name)
+
+
+def changed_in_place(name: str) -> SerializationError:
+    """Return the error for a variable that has changed while its comparisons were postponed."""
+    return SerializationError(
+        f"`{name}` was changed in place, but is too large to compare before every call, so the latest calls "
+        "may have got its old value. Assign a new object instead, or store it with zmesh.put() and pass the ref",
+        name,
+    )
 
 
 # The periods that still need a comparison, and those in which a variable has changed. Usually there are none.
@@ -151,6 +156,14 @@ class _Budget:
 
 
 _budget = _Budget()
+
+
+def budget_allows(seconds: float) -> bool:
+    """Return whether there is time for a comparison that takes this long, and if so count it."""
+    if _budget.is_used_up(perf_counter()):
+        return False
+    _budget.spend(seconds)
+    return True
 
 
 def begin_session(numbers: Callable[[], int]) -> None:
@@ -316,7 +329,7 @@ class Record:
                 raise ValueError("the value has changed")
 
         try:
-            scan(value, _reducers(), _outline, compare, compare)
+            scan(value, _reducers(), outline_of, compare, compare)
         except Exception:
             return False
         return next(chunks, None) is None
@@ -327,7 +340,7 @@ class Record:
 
     def _outline_and_keep(self, value: Any) -> Any:
         self.is_plain = False
-        outline = _outline(value)
+        outline = outline_of(value)
         if outline is not NotImplemented:
             self._identities.append(value)
         return outline
@@ -341,7 +354,8 @@ def record_of(value: Any) -> Record | None:
         return None
 
 
-def _outline(value: Any) -> Any:
+def outline_of(value: Any) -> Any:
+    """Return what stands for an object that is compared by identity, or NotImplemented; see `scan`."""
     if value is tuple:
         return NotImplemented
     if _is_handle(type(value)):

@@ -1,6 +1,5 @@
 """What the workers of an Executor inherit, as forked ones would: the variables of modules, and settings."""
 
-import itertools
 import os
 import pickle
 import sys
@@ -9,7 +8,8 @@ from multiprocessing import process
 from typing import Any
 
 from zmesh._api import functions as api
-from zmesh._parallel import worker
+from zmesh._parallel.actors import worker
+from zmesh._parallel.calls import worker_numbers
 from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value
@@ -17,8 +17,6 @@ from zmesh._runtime.values.change_detection import user_modules
 from zmesh.exceptions import StoreFullError
 
 INLINE_BYTES_MAX = 64 * 1024  # a larger variable is stored, and a worker fetches it only if its own value differs
-
-_worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
 
 
 class Inheritance:
@@ -80,7 +78,7 @@ class Inheritance:
                         self._stored[index] = api.put(data)
                     except StoreFullError as error:
                         self._stored[index] = str(error)  # a worker that needs the value reports this
-            number = next(_worker_numbers)
+            number = next(worker_numbers)
             stored, refs = tuple(self._stored), tuple(self._refs)
             inherited = worker.Inherited(self._state, stored, refs, number, self._authkey, self._is_forked)
         return inherited, self._initial

@@ -1,16 +1,15 @@
-"""Chooses the hosts of an Executor's workers. They reserve no CPUs, so the scheduler would put them anywhere."""
+"""Starts an Executor's actors on the hosts that were chosen. They reserve no CPUs, so they could start anywhere."""
 
 import functools
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._core.output.lines import POOL_CALL
 from zmesh._options.actors import as_task
+from zmesh._parallel.actors.worker import Worker
 from zmesh._parallel.parallel_map import needs_of
-from zmesh._parallel.worker import Worker
 from zmesh._wire.constraints import NODE
 from zmesh.remote_function import remote
 
@@ -39,11 +38,11 @@ def _preloading(modules: tuple[str, ...]) -> type[Worker]:
 
 
 class Placement:
-    """Gives each host workers in proportion to its CPUs, unless the user's options decide where they run.
+    """The options of a pool's actors.
 
     Attributes:
         needs: The resources that one worker uses, or {} if the options tie the workers to certain hosts.
-        is_automatic: The options leave the choice of hosts to this class.
+        is_automatic: The options leave the choice of hosts to the pool.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
@@ -65,17 +64,6 @@ class Placement:
             self._knows_work = True
             if modules := internal.heavy_modules(functions):
                 self._use(_preloading(tuple(modules)))
-
-    def choose(self, cpus: Mapping[str, float], occupied: Iterable[str]) -> str:
-        """Return the node for another worker, or "" to leave the choice to the scheduler.
-
-        Args:
-            cpus: The CPUs of each usable node.
-            occupied: The node of each existing worker.
-        """
-        workers = Counter(occupied)
-        nodes = [node for node in cpus if cpus[node]] if self.is_automatic else []
-        return min(nodes, key=lambda node: ((workers[node] + 0.5) / cpus[node], hash(f"{id(self)}{node}")), default="")
 
     def start(self, arguments: Callable[[], tuple[Any, ...]], node: str) -> Any:
         """Create a worker, on another node if this one has died."""

@@ -3,12 +3,12 @@
 import contextlib
 import weakref
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from zmesh._api import functions as api
-from zmesh._base.tracebacks import AwaitedThread, ended_by_ctrl_c
-from zmesh._parallel.worker_proxy import WorkerProxy
+from zmesh._base.tracebacks import ended_by_ctrl_c
+from zmesh._parallel.actors.proxy import WorkerProxy
+from zmesh._parallel.calls import Settings
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values.main_module import is_worker
@@ -18,24 +18,16 @@ from zmesh.exceptions import MeshError
 _all: "weakref.WeakSet[Exits]" = weakref.WeakSet()
 
 
-class DaemonThreads(ThreadPoolExecutor):
-    """Runs each call in a thread that the program does not join before its exit handlers. Returns no futures."""
-
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        AwaitedThread(target=fn, args=args, kwargs=kwargs, name="zmesh-process", daemon=True).start()
-
-
 class Exits:
-    """The workers of one executor that are ending. Its methods are called under the executor's lock, except `wait`.
+    """The workers of one executor that are ending. Its methods are called under the engine's lock, except `wait`.
 
     Args:
-        end_idle: A method of the executor that calls `begin` for its idle workers.
-        delays_exit: Whether the program waits for them when it exits.
+        end_idle: A method of the engine that calls `begin` for its idle workers.
     """
 
-    def __init__(self, end_idle: Callable[[], None], *, delays_exit: bool) -> None:
+    def __init__(self, end_idle: Callable[[], None], settings: Settings) -> None:
         self.end_idle = weakref.WeakMethod(end_idle)
-        self.delays_exit = delays_exit
+        self.settings = settings
         self._ending: list[ObjectRef[Any]] = []
         _all.add(self)
 
@@ -62,7 +54,7 @@ def wait_at_exit() -> None:
 def _end_all() -> None:
     if ended_by_ctrl_c():
         return
-    awaited = [exits for exits in _all if exits.delays_exit]
+    awaited = [exits for exits in _all if exits.settings.awaits_workers]
     for exits in awaited:
         if (end_idle := exits.end_idle()) is not None:
             end_idle()

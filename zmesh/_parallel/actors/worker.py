@@ -16,7 +16,7 @@ from zmesh._parallel.callables import Pickled, Rest, Restorer
 from zmesh._parallel.memmaps import check_write
 from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import main_module, pool_globals
+from zmesh._runtime.values import by_value, main_module, pool_globals, serialization
 from zmesh.exceptions import ConfigError, StoreFullError
 
 
@@ -77,7 +77,9 @@ class Worker:
         self._number = 0
         self._is_calling = self._has_called = self._was_interrupted = False
         self._on_interrupt = signal.getsignal(signal.SIGINT)  # before the initializer may replace it
-        self._restorer = Restorer()
+        self._code: Pickled | None = None  # keeps its refs alive
+        self._parts: list[Any] = []
+        self._restorer = Restorer(self._load)
         pool_globals.start()
         self._importing: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         if main_module.is_worker():
@@ -115,11 +117,18 @@ class Worker:
         """Like `call`, but with keyword arguments, and first cache the callable if one was sent."""
         if sent is not None:
             self._number = 0
-            with self._importing():
-                self._restorer.receive(*sent)
+            code, rest = sent
+            if code is not None:  # otherwise it is that of the previous callable, or there is none
+                with self._importing():
+                    self._code, self._parts = code, list(pickle.loads(code.data))
+            self._restorer.receive(self._parts[0] if rest is None else rest)
             self._number = number
         values = {name: value_of(one) for name, one in kwargs.items()}
         return self.call(number, *[value_of(one) for one in args], **values)
+
+    def _load(self, data: bytes) -> Any:
+        with by_value.join(self._parts):
+            return serialization.unpack_inline(data)
 
     @own_work
     def accept_interrupts(self) -> tuple[str, int] | None:

@@ -1,0 +1,67 @@
+"""Digests of values that can be compared between a process and its forks, in which objects have the same id()."""
+
+import contextlib
+import io
+import math
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._base import pickling
+from zmesh._runtime.values import reducers
+from zmesh._runtime.values.scanning import scan
+from zmesh._runtime.values.snapshots import outline_of
+
+EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a CRC-32 of each later chunk
+
+
+def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int], list[Any]]:
+    """Return a short form of a value's pickle, and the objects in it that are compared by identity.
+
+    So is a part that cannot be pickled, and a value whose pickle exceeds `size_max` bytes.
+    """
+    try:
+        return _digest(value, pickling.dispatch_table(), outline_of, size_max)
+    except OverflowError:
+        return [id(value)], []
+    except Exception:  # try again, more slowly
+        table = reducers.table()
+
+    def outline_any(part: Any) -> Any:
+        reduced = outline_of(part)
+        if reduced is not NotImplemented or part is tuple:
+            return reduced
+        if not isinstance(part, io.TextIOWrapper):  # cloudpickle would read the file
+            with contextlib.suppress(Exception):
+                if type(part) not in table:
+                    part.__reduce_ex__(5)
+                return NotImplemented
+        return tuple, (id(part),)
+
+    with contextlib.suppress(Exception):
+        return _digest(value, table, outline_any, size_max)
+    return [id(value)], []
+
+
+def _digest(
+    value: Any, table: pickling.DispatchTable, outline: Callable[[Any], Any], size_max: float
+) -> tuple[list[bytes | int], list[Any]]:
+    chunks: list[bytes | int] = []
+    identities: list[Any] = []
+    size = 0
+
+    def append(view: memoryview) -> None:
+        nonlocal size
+        size += len(view)
+        if size > size_max:
+            raise OverflowError
+        chunks.append(bytes(view) if size <= EXACT_BYTES_MAX else zlib.crc32(view))
+
+    def outline_and_keep(part: Any) -> Any:
+        reduced = outline(part)
+        if reduced is not NotImplemented:
+            identities.append(part)
+        return reduced
+
+    scan(value, table, outline_and_keep, append, append)
+    return chunks, identities

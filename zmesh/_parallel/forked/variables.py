@@ -1,0 +1,323 @@
+"""Finds the variables of the script that have changed since the fork, so that only those are sent to the workers.
+
+A variable is a global that a call's functions name, an attribute of one of the script's classes, or a function without
+a name. It is compared by a digest: first with its value in the template, and then with its previous value.
+"""
+
+import sys
+import types
+from collections.abc import Callable, Iterable, Mapping
+from time import perf_counter
+from typing import Any, NamedTuple
+
+from zmesh._base.pickling import CachedFunction
+from zmesh._parallel.forked.digests import digest_of
+from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
+from zmesh._runtime.values.code_names import global_names
+from zmesh._runtime.values.snapshots import CHEAP_S, budget_allows, changed_in_place, is_constant
+
+FREE_COMPARISONS = 1  # how often a large variable is compared before a call even if the budget is used up
+VERIFYING_SHARE = 0.1  # of the time, for the comparisons that are made up for when results are read
+SMALL_BYTES_MAX = 64 * 1024  # only in a variable up to this size is it noticed that the initializer has modified it
+
+# The owner is the name of a module, the number of a class, or None for `Shared.functions`.
+type Slot = tuple[str | int | None, Any]
+
+
+class Absent:
+    """Stands for the value of a variable that is not defined."""
+
+
+class Unsupported(Exception):
+    """Forked workers cannot be given what a callable needs."""
+
+
+class Update(NamedTuple):
+    """The versions of the variables that a callable needs. Version 0 is the inherited value.
+
+    Attributes:
+        versions: None if every variable has that version.
+        data: The pickle of {slot: value} for the other versions.
+    """
+
+    versions: dict[Slot, int] | None
+    data: bytes = b""
+
+
+def namespace_of(shared: Shared, owner: str | int | None) -> Mapping[Any, Any]:
+    """Return the variables of an owner in this process."""
+    if owner is None:
+        return shared.functions
+    found = sys.modules.get(owner) if isinstance(owner, str) else shared.objects[owner]
+    return {} if found is None else vars(found)
+
+
+def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
+    """Return a value's digest, and the script's functions and classes in it. A function's own state counts too."""
+    digests, definitions, pending = [], {}, [value]
+    while pending:
+        digest, identities = digest_of(pending.pop())
+        digests.append(digest)
+        for part in identities:
+            if id(part) not in definitions and (shared.is_captured(part) or type(part) in WRAPPERS):
+                definitions[id(part)] = part
+                pending += _state_of(shared, part)
+    return digests, [part for part in definitions.values() if type(part) not in WRAPPERS]
+
+
+def _state_of(shared: Shared, definition: Any) -> list[Any]:
+    """Return the values that are copied along with a definition."""
+    if not shared.is_inherited(definition):
+        names = attributes_of(definition)
+        return [*definition.__bases__, names, *map(vars(definition).get, names)]
+    if type(definition) is CachedFunction:
+        return [definition.__wrapped__]
+    if type(definition) is not types.FunctionType:
+        return [getattr(definition, name) for name in WRAPPERS.get(type(definition), ())]
+    cells = [cell.cell_contents for cell in definition.__closure__ or () if cell != types.CellType()]
+    parts = definition.__defaults__, definition.__kwdefaults__, vars(definition)
+    return [*cells, *parts] if cells or any(parts) else []
+
+
+class _Variable:
+    """The last known value of one slot.
+
+    Attributes:
+        is_unverified: A call was submitted without comparing the value.
+    """
+
+    def __init__(self, slot: Slot, shared: Shared, large: "list[_Variable]") -> None:
+        self.slot, self._shared, self._large = slot, shared, large
+        self._namespace = namespace = namespace_of(shared, slot[0])
+        self.version = 0
+        self.is_unverified = False
+        self._free = FREE_COMPARISONS
+        self._examine(namespace.get(slot[1], Absent))
+
+    def _examine(self, value: Any) -> None:
+        started_s = perf_counter()
+        self.value = value
+        self.digest, self.definitions = examine(self._shared, value)
+        self._cost_s = perf_counter() - started_s
+        self._is_constant = is_constant(value) and not any(_state_of(self._shared, part) for part in self.definitions)
+
+    def refresh(self) -> bool:
+        """Return whether the variable has changed, unless it is large and was compared only just.
+
+        Raises:
+            SerializationError: It has changed in place, perhaps before earlier calls.
+        """
+        value = self._namespace.get(self.slot[1], Absent)
+        if value is self.value:
+            if self._is_constant:
+                return False
+            if self._cost_s > CHEAP_S and not self.version and not self._may_compare():
+                if self not in self._large:
+                    self._large.append(self)
+                self.is_unverified = True
+                return False
+        elif self.is_unverified:
+            self.verify()
+        return self._compare(value)
+
+    def verify(self) -> None:
+        """Make the comparison that a call has skipped, if any. Raises like `refresh`."""
+        if self.is_unverified:
+            self._compare(self.value)
+
+    def _may_compare(self) -> bool:
+        self._free -= 1
+        return budget_allows(self._cost_s) or self._free >= 0
+
+    def _compare(self, value: Any) -> bool:
+        before, was_unverified, self.is_unverified = self.digest, self.is_unverified, False
+        self._examine(value)
+        if self.digest == before:
+            return False
+        self.version += 1
+        if was_unverified:
+            raise changed_in_place(self.slot[1] if isinstance(self.slot[1], str) else value.__qualname__)
+        return True
+
+
+class Needs:
+    """The variables of some functions and classes, and the update that gives a worker their current values."""
+
+    def __init__(
+        self, variables: list[_Variable], classes: list[type[Any]], update: Update, *, has_new_classes: bool
+    ) -> None:
+        self._variables, self.update, self.has_new_classes = variables, update, has_new_classes
+        self._versions = [variable.version for variable in variables]
+        self._classes = [(cls, attributes_of(cls)) for cls in classes]
+        self._sizes = [len(vars(cls)) for cls in classes]
+
+    def is_current(self) -> bool:
+        """Compare the variables, and return whether none has changed. Raises like `_Variable.refresh`."""
+        for variable, version in zip(self._variables, self._versions, strict=True):
+            if variable.refresh() or variable.version != version:
+                return False
+        return all(
+            len(vars(cls)) == size or attributes_of(cls) == names
+            for (cls, names), size in zip(self._classes, self._sizes, strict=True)
+        )
+
+
+class Variables:
+    """The variables that the calls of one pool have needed. Not thread-safe.
+
+    Args:
+        ask: Has the template compute the digests of slots, and returns a function that waits for them.
+    """
+
+    def __init__(self, shared: Shared, ask: Callable[[list[Slot]], Callable[[], list[Any]]]) -> None:
+        self._shared, self._ask = shared, ask
+        self._known: dict[Slot, _Variable] = {}
+        self._verify_at = 0.0
+        self.large: list[_Variable] = []  # those whose comparison has ever been skipped
+
+    def needs(self, definitions: Iterable[Any], slots: Iterable[Slot] = ()) -> Needs:
+        """Compare all variables that these definitions and slots lead to.
+
+        Raises:
+            Unsupported: One that has changed cannot be sent.
+            SerializationError: See `_Variable.refresh`.
+        """
+        found: dict[Slot, _Variable] = {}
+        seen: dict[int, Any] = {}
+        pending = [*slots, *(slot for part in definitions for slot in self._name_slots(part))]
+        parts = list(definitions)
+        while pending or parts:
+            for part in parts:
+                if id(part) not in seen:
+                    seen[id(part)] = part
+                    pending += self._slots_of(part)
+            level = self._current([slot for slot in dict.fromkeys(pending) if slot not in found])
+            found |= {variable.slot: variable for variable in level}
+            pending, parts = [], [part for variable in level for part in variable.definitions]
+        classes = [base for part in seen.values() if issubclass(type(part), type) for base in part.__mro__]
+        own = list(filter(self._shared.is_captured, classes))
+        has_new_classes = not all(map(self._shared.is_inherited, own))
+        return Needs(list(found.values()), own, self._update_for(found), has_new_classes=has_new_classes)
+
+    def verify(self, *, is_last: bool) -> None:
+        """Make the skipped comparisons: for the last time, or if that has not just been done.
+
+        So the first result after many calls is always verified. Raises like `_Variable.refresh`.
+        """
+        started_s = perf_counter()
+        if is_last or started_s >= self._verify_at:
+            for variable in self.large:
+                variable.verify()
+            self._verify_at = started_s + (perf_counter() - started_s) / VERIFYING_SHARE
+
+    def _name_slots(self, definition: Any) -> list[Slot]:
+        """Return the global through which a worker finds a function that is pickled by name."""
+        if issubclass(type(definition), type) or not self._shared.finds_by_name(definition):
+            return []
+        return [(definition.__module__, definition.__qualname__.partition(".")[0])]
+
+    def _slots_of(self, definition: Any) -> list[Slot]:
+        if type(definition) is types.FunctionType:
+            module = definition.__globals__.get("__name__")
+            if module not in self._shared.modules or namespace_of(self._shared, module) is not definition.__globals__:
+                return []
+            return [(module, name) for name in global_names(definition.__code__)]
+        if type(definition) is CachedFunction:
+            return []
+        slots: list[Slot] = []
+        for base in definition.__mro__:
+            if self._shared.is_captured(base) and self._shared.is_inherited(base):
+                number = self._shared.numbers[id(base)]
+                names = self._shared.attributes[number]  # including those that have been deleted
+                names |= dict.fromkeys(attributes_of(base))
+                slots += [(number, name) for name in names]
+        return slots
+
+    def _current(self, slots: list[Slot]) -> list[_Variable]:
+        """Return the variables of slots, with their current versions."""
+        new = [slot for slot in slots if slot not in self._known]
+        for slot in slots:
+            if slot in self._known:
+                self._known[slot].refresh()
+        if new:
+            inherited = self._ask(new)  # the template works meanwhile
+            variables = [_Variable(slot, self._shared, self.large) for slot in new]
+            for variable, digest in zip(variables, inherited(), strict=True):
+                variable.version = int(variable.digest != digest)
+                self._known[variable.slot] = variable
+        return [self._known[slot] for slot in slots]
+
+    def _update_for(self, variables: dict[Slot, _Variable]) -> Update:
+        versions = {slot: variable.version for slot, variable in variables.items()}
+        values = {slot: variable.value for slot, variable in variables.items() if variable.version}
+        if not values:
+            return Update(versions)
+        pickler = _UpdatePickler(self._shared, is_inline=True)
+        pickler.by_value = {id(value) for value in values.values() if self._shared.is_captured(value)}
+        try:
+            return Update(versions, pickler.dumps(values)[0])
+        except Exception as error:
+            raise Unsupported(str(error)) from error
+
+
+class _UpdatePickler(Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) is CachedFunction and id(value) in self.by_value:
+            raise TypeError("a worker would not find a new cached function by its name")
+        return super().reducer_override(value)
+
+    def check_class(self, cls: type[Any]) -> None:
+        numpy = sys.modules.get("numpy")
+        if numpy is not None and issubclass(cls, numpy.memmap):
+            raise TypeError("writes to a copy of a memory map would be lost")
+        super().check_class(cls)
+
+
+class Heir:
+    """Applies updates in a worker. A value that a call has assigned stays until the script changes that variable."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._versions: dict[Slot, int] = {}
+        self._inherited: dict[Slot, Any] = {}  # for a call that was submitted before the change
+        self._pinned: set[Slot] = set()
+
+    def run_initializer(self, initializer: Callable[..., object], initargs: tuple[Any, ...]) -> None:
+        """Call the pool's initializer, and protect the variables that it sets from later updates."""
+        shared = self._shared
+        owners: list[str | int] = ["__main__"]
+        owners += [number for number, value in shared.objects.items() if type(value) is not object]
+        before = {owner: dict(namespace_of(shared, owner)) for owner in owners}
+        code = getattr(initializer, "__code__", None)
+        named = [name for name in (global_names(code) if code else ()) if name in before["__main__"]]
+        digests = {name: digest_of(before["__main__"][name], SMALL_BYTES_MAX)[0] for name in named}
+        initializer(*initargs)
+        for owner, values in before.items():
+            now = namespace_of(shared, owner)
+            self._pinned |= {(owner, name) for name in now if now[name] is not values.get(name, Absent)}
+        for name, digest in digests.items():
+            if digest_of(before["__main__"][name], SMALL_BYTES_MAX)[0] != digest:
+                self._pinned.add(("__main__", name))
+
+    def apply(self, update: Update) -> None:
+        """Give the variables these versions. Runs user code."""
+        versions = dict.fromkeys(self._versions, 0) if update.versions is None else update.versions
+        outdated = [
+            slot for slot in versions if versions[slot] != self._versions.get(slot, 0) and slot not in self._pinned
+        ]
+        values = self._shared.loads(update.data) if any(versions[slot] for slot in outdated) else {}
+        for slot in outdated:
+            owner, name = slot
+            inherited = self._inherited.setdefault(slot, namespace_of(self._shared, owner).get(name, Absent))
+            self._assign(owner, name, values[slot] if versions[slot] else inherited)
+            self._versions[slot] = versions[slot]
+
+    def _assign(self, owner: str | int | None, name: Any, value: Any) -> None:
+        if owner is None:
+            self._shared.functions[name] = value
+            return
+        target = sys.modules[owner] if isinstance(owner, str) else self._shared.objects[owner]
+        if value is not Absent:
+            setattr(target, name, value)
+        elif name in vars(target):
+            delattr(target, name)
