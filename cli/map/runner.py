@@ -23,6 +23,7 @@ from zmesh._api import growth, shares
 from zmesh._api.failing_hosts import retry_elsewhere
 from zmesh._base.dataclass import dataclass
 from zmesh._base.log import warn
+from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh.exceptions import MeshError, NodeDiedError, ObjectLostError, TaskUnschedulableError, WorkerDiedError
 
 from .arguments.template import SLOT
@@ -151,8 +152,7 @@ class Runner:
         self._pending: deque[Job] = deque()  # jobs waiting to be submitted
         self._in_flight: dict[ObjectRefGenerator, _Batch] = {}
         self._free_slots = list(range(options.slots * (1 + options.queue_ahead), 0, -1))
-        self._batch_size = 1
-        self._mean_duration = BATCH_S  # moving average of the jobs' run time, in seconds
+        self._sizer = ChunkSizer(BATCH_S, BATCH_MAX)
         self._unshown: deque[Job] = deque()  # with -k, the jobs whose output has not been shown yet
         self._held_bytes = 0  # with -k, the size of the output that is buffered until earlier jobs have finished
         self._returned: dict[tuple[str, str], int] = {}  # modification times of returned files; see _write_files
@@ -185,7 +185,7 @@ class Runner:
             self._free_slots[:0] = range(slots * each, self._slots * each, -1)
             self._slots = slots
         if self._has_batches and self._mesh is not None and not self._mesh.on_origin:
-            self._has_batches, self._batch_size = False, 1
+            self._has_batches, self._sizer.size = False, 1
 
     def on_idle(self) -> bool:
         """Submit jobs and collect results while waiting for more input. Return whether jobs are still running."""
@@ -199,7 +199,7 @@ class Runner:
     def _start_jobs(self) -> None:
         """Submit jobs while there are both jobs and free slots."""
         while self._free_slots and not self._halt.soon:
-            self._read_until(self._batch_size)
+            self._read_until(self._sizer.size)
             if not self._pending:
                 return
             self._send()
@@ -239,7 +239,7 @@ class Runner:
         if not self._pending or not self._free_slots or self._halt.soon:
             return
         slot, options = self._free_slots.pop(), self._options
-        jobs = deque(self._pending.popleft() for _ in range(min(self._batch_size, len(self._pending))))
+        jobs = deque(self._pending.popleft() for _ in range(min(self._sizer.size, len(self._pending))))
         tasks = []
         for job in jobs:
             job.command = job.task.command.replace(SLOT, str(slot))
@@ -411,9 +411,7 @@ class Runner:
         if self._options.timeout_factor is not None:
             self._durations.append(seconds)
         if self._has_batches:
-            self._mean_duration += (seconds - self._mean_duration) / 4
-            target = int(BATCH_S / max(self._mean_duration, 1e-6))
-            self._batch_size = max(1, min(BATCH_MAX, 2 * self._batch_size, target))
+            self._sizer.record(seconds, 1)
 
     def _show(self, job: Job) -> None:
         """Write a finished job's output and its log entry."""
