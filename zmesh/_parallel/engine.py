@@ -26,7 +26,7 @@ class Engine:
     """Runs calls in one set of workers. Thread-safe.
 
     Args:
-        previous: An engine of the same pool, whose calls must finish first.
+        previous: An engine of the same pool, whose calls must start first, and leave a worker free.
 
     Attributes:
         lock: Guards the dispatcher. No user code runs under it.
@@ -137,7 +137,7 @@ class Engine:
         """Send calls and resolve their futures, until there are none."""
         try:
             if (previous := self._previous) is not None:
-                while previous._is_running:
+                while previous._is_running and (previous.dispatcher.queue or not previous.dispatcher.has_room):
                     sleep(HANDOVER_POLL_S)
                 previous.end_idle_workers()
                 self._previous = previous = None

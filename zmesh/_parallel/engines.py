@@ -102,6 +102,7 @@ class Engines:
         """Return a snapshot of a callable for the workers that will run it. Runs user code."""
         if isinstance(function, Captured):
             return function
+        self._check_open()
         if self._pid != os.getpid():
             raise RuntimeError("a pool works only in the process that created it: create another one here")
         if self._actors is None and not safety.uses_mesh():

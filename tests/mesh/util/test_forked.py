@@ -123,11 +123,13 @@ def test_a_program_that_cannot_be_forked_gets_actors(run, hazard):
 def test_a_pool_goes_on_with_actors_once_it_gets_refs(run):
     script = """
         import zmesh
-        with Executor(1) as executor, Pool(1) as pool:
-            first = executor.submit(lambda: time.sleep(0.3) or touch("first"))
+        with Executor(1) as executor, Executor(2) as two, Pool(1) as pool:
+            waiting = two.submit(wait_for, "stop")
+            executor.submit(lambda: time.sleep(0.3) or touch("first"))
             assert pool.apply(abs, [-1]) == 1 and has_forked()
             assert list(pool.imap(abs, (zmesh.put(-n) if n else 0 for n in range(3)))) == [0, 1, 2]
             assert executor.submit(os.path.exists, zmesh.put("first")).result()
+            assert two.submit(touch, "stop").result() is waiting.result() is None
     """
     run(script, forks=False)
 
@@ -228,6 +230,53 @@ def test_changes_are_found_behind_decorators_and_beside_locks(run):
     """,
         forks=False,
     )
+
+
+def test_a_new_value_at_the_address_of_a_deleted_one_counts_as_a_change(run):
+    pytest.importorskip("pyarrow")
+    run("""
+        import pyarrow
+        def helper(): return 1
+        table = pyarrow.array([1])
+        def read(): return helper(), table[0].as_py(), getattr(read, "extra", 1)
+        with Executor(1) as executor:
+            assert executor.submit(read).result() == (1, 1, 1)
+            del helper
+            def helper(): return 2
+            del table
+            table = pyarrow.array([2])
+            assert executor.submit(read).result() == (2, 2, 1)
+            read.extra = 2
+            assert executor.submit(read).result() == (2, 2, 2)
+    """)
+
+
+def test_workers_keep_the_programs_alarm_and_their_initializers_values_and_end_their_thread_pools(run):
+    run("""
+        import gc, lzma, weakref
+        from concurrent.futures import ThreadPoolExecutor
+        class Data:
+            pass
+        def start(given):
+            global data, threads
+            data, threads = given, ThreadPoolExecutor(2)
+        def work():
+            signal.raise_signal(signal.SIGALRM)
+            return threads.submit(lambda: type(data)).result(), type(other)
+        signal.signal(signal.SIGALRM, lambda *_: None)
+        data, other = Data(), Data()
+        with lzma.open("out.xz", "wt") as out:
+            out.write("header")
+            with Executor(1, initializer=start, initargs=[data]) as executor:
+                assert executor.submit(work).result() == (Data, Data)
+                del data
+                assert executor.submit(work).result() == (Data, Data)
+        with lzma.open("out.xz", "rt") as file:
+            assert file.read() == "header"
+        other = weakref.ref(other)
+        gc.collect()
+        assert other() is None
+    """)
 
 
 def test_a_bad_value_fails_only_its_call(run):

@@ -114,6 +114,9 @@ class ForkCapturer(Capturer):
         """See `Capturer`."""
         super().clear()
         self._needs, self._plain = {}, None
+        self._shared.functions.clear()
+        if self._variables is not None:
+            self._variables.clear()
 
     def _code_with(self, update: Update) -> Code:
         """Return the previous object if nothing has changed."""

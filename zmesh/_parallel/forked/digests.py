@@ -10,7 +10,7 @@ from typing import Any
 from zmesh._base import pickling
 from zmesh._runtime.values import reducers
 from zmesh._runtime.values.scanning import scan
-from zmesh._runtime.values.snapshots import outline_of
+from zmesh._runtime.values.snapshots import outline_of as outline_in_process
 
 EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a CRC-32 of each later chunk
 
@@ -41,6 +41,11 @@ def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int]
     with contextlib.suppress(Exception):
         return _digest(value, table, outline_any, size_max)
     return [id(value)], []
+
+
+def outline_of(value: Any) -> Any:
+    """Arrow's values are immutable, but a new one may have the id() of one that was deleted after the fork."""
+    return NotImplemented if type(value).__module__ == "pyarrow.lib" else outline_in_process(value)
 
 
 def _digest(

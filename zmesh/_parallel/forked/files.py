@@ -28,12 +28,14 @@ class OpenFiles:
         """In the template, find the file objects for writing, and drop the data that the program will write itself."""
         if not self._written:
             return
-        for file in gc.get_objects():
-            if type(file) is _io.TextIOWrapper or type(file) is _io.BufferedWriter:
-                with contextlib.suppress(OSError, ValueError):  # it is closed, or has no descriptor
-                    if file.fileno() in self._written:
-                        _discard_buffer(file)
-                        self.outputs.append(file)
+        files = [
+            file for file in gc.get_objects() if type(file) is _io.TextIOWrapper or type(file) is _io.BufferedWriter
+        ]
+        for file in sorted(files, key=lambda file: type(file) is _io.BufferedWriter):  # a wrapper fills its buffer
+            with contextlib.suppress(OSError, ValueError):  # it is closed, or has no descriptor
+                if file.fileno() in self._written:
+                    _discard_buffer(file)
+                    self.outputs.append(file)
 
     def reopen_inputs(self) -> None:
         """In a worker, get a position of its own in each file that is open for reading."""

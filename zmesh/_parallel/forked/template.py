@@ -11,7 +11,6 @@ import signal
 import socket
 import struct
 import sys
-import threading
 import traceback
 import warnings
 from collections.abc import Callable
@@ -168,7 +167,7 @@ class _Server:
         _system.adopt_orphans(True)
         _system.die_with_parent(program, signal.SIGTERM)
         self._blocked = blocked
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked - {signal.SIGCHLD, signal.SIGTERM})
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD, signal.SIGTERM})  # only workers get the others
         self._serve(wakeups)
         _exit_with_descendants()
 
@@ -260,14 +259,10 @@ def _exit_with_descendants() -> NoReturn:
 
 
 def _leave_program(logging_state: dict[str, Any]) -> None:
-    """Drop what must happen only in the program: its handlers of signals, of its exit and of log records."""
-    for number in signal.valid_signals():
-        if callable(signal.getsignal(number)):
-            signal.signal(number, signal.SIG_DFL)
+    """Drop what must happen only in the program: its handlers of Ctrl-C, of its exit and of log records."""
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, _ignore)  # the program decides what Ctrl-C does to the calls
     atexit._clear()
-    vars(threading)["_threading_atexits"].clear()
     vars(util)["_finalizer_registry"].clear()
     vars(process)["_children"].clear()
     for name in logging_state["loggers"]:

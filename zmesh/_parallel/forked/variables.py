@@ -4,6 +4,8 @@ A variable is a global that a call's functions name, an attribute of one of the 
 a name. It is compared by a digest: first with its value in the template, and then with its previous value.
 """
 
+import marshal
+import operator
 import sys
 import types
 from collections.abc import Callable, Iterable, Mapping
@@ -13,8 +15,9 @@ from typing import Any, NamedTuple
 from zmesh._base.pickling import CachedFunction
 from zmesh._parallel.forked.digests import digest_of
 from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
-from zmesh._runtime.values.code_names import global_names
+from zmesh._runtime.values.code_names import assigned_names, global_names
 from zmesh._runtime.values.snapshots import CHEAP_S, budget_allows, changed_in_place, is_constant
+from zmesh.exceptions import SerializationError
 
 FREE_COMPARISONS = 1  # how often a large variable is compared before a call even if the budget is used up
 VERIFYING_SHARE = 0.1  # of the time, for the comparisons that are made up for when results are read
@@ -28,7 +31,7 @@ class Absent:
     """Stands for the value of a variable that is not defined."""
 
 
-class Unsupported(Exception):
+class Unsupported(SerializationError):
     """Forked workers cannot be given what a callable needs."""
 
 
@@ -54,9 +57,13 @@ def namespace_of(shared: Shared, owner: str | int | None) -> Mapping[Any, Any]:
 
 def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
     """Return a value's digest, and the script's functions and classes in it. A function's own state counts too."""
-    digests, definitions, pending = [], {}, [value]
+    digests: list[Any] = []
+    definitions, pending = {}, [value]
     while pending:
-        digest, identities = digest_of(pending.pop())
+        if type(current := pending.pop()) is types.CodeType:  # a new function may get the id() of a deleted one
+            digests.append(marshal.dumps(current, 2))
+            continue
+        digest, identities = digest_of(current)
         digests.append(digest)
         for part in identities:
             if id(part) not in definitions and (shared.is_captured(part) or type(part) in WRAPPERS):
@@ -75,8 +82,11 @@ def _state_of(shared: Shared, definition: Any) -> list[Any]:
     if type(definition) is not types.FunctionType:
         return [getattr(definition, name) for name in WRAPPERS.get(type(definition), ())]
     cells = [cell.cell_contents for cell in definition.__closure__ or () if cell != types.CellType()]
-    parts = definition.__defaults__, definition.__kwdefaults__, vars(definition)
-    return [*cells, *parts] if cells or any(parts) else []
+    state = [*cells, definition.__code__, definition.__defaults__]
+    for table in definition.__kwdefaults__, vars(definition):
+        if table:
+            state += (*table, *table.values())
+    return state
 
 
 class _Variable:
@@ -99,7 +109,11 @@ class _Variable:
         self.value = value
         self.digest, self.definitions = examine(self._shared, value)
         self._cost_s = perf_counter() - started_s
-        self._is_constant = is_constant(value) and not any(_state_of(self._shared, part) for part in self.definitions)
+        state = self._state() if is_constant(value) else None
+        self._constant_state = state if state is not None and all(map(is_constant, state)) else None
+
+    def _state(self) -> list[Any]:
+        return [item for part in self.definitions for item in _state_of(self._shared, part)]
 
     def refresh(self) -> bool:
         """Return whether the variable has changed, unless it is large and was compared only just.
@@ -109,8 +123,10 @@ class _Variable:
         """
         value = self._namespace.get(self.slot[1], Absent)
         if value is self.value:
-            if self._is_constant:
-                return False
+            if (before := self._constant_state) is not None:
+                state = self._state() if self.definitions else before
+                is_same = len(state) == len(before) and all(map(operator.is_, state, before, strict=True))
+                return not is_same and self._compare(value)
             if self._cost_s > CHEAP_S and not self.version and not self._may_compare():
                 if self not in self._large:
                     self._large.append(self)
@@ -173,7 +189,7 @@ class Variables:
         self._shared, self._ask = shared, ask
         self._known: dict[Slot, _Variable] = {}
         self._verify_at = 0.0
-        self.large: list[_Variable] = []  # those whose comparison has ever been skipped
+        self.large: list[_Variable] = []  # those whose comparison has been skipped since `verify`
 
     def needs(self, definitions: Iterable[Any], slots: Iterable[Slot] = ()) -> Needs:
         """Compare all variables that these definitions and slots lead to.
@@ -206,9 +222,13 @@ class Variables:
         """
         started_s = perf_counter()
         if is_last or started_s >= self._verify_at:
-            for variable in self.large:
-                variable.verify()
+            while self.large:
+                self.large.pop().verify()
             self._verify_at = started_s + (perf_counter() - started_s) / VERIFYING_SHARE
+
+    def clear(self) -> None:
+        """Release the values, except those that still have to be verified."""
+        self._known = {}
 
     def _name_slots(self, definition: Any) -> list[Slot]:
         """Return the global through which a worker finds a function that is pickled by name."""
@@ -289,12 +309,16 @@ class Heir:
         owners += [number for number, value in shared.objects.items() if type(value) is not object]
         before = {owner: dict(namespace_of(shared, owner)) for owner in owners}
         code = getattr(initializer, "__code__", None)
-        named = [name for name in (global_names(code) if code else ()) if name in before["__main__"]]
+        used, assigned = (global_names(code), assigned_names(code)) if code is not None else ((), [])
+        named = [name for name in used if name in before["__main__"]]
         digests = {name: digest_of(before["__main__"][name], SMALL_BYTES_MAX)[0] for name in named}
         initializer(*initargs)
         for owner, values in before.items():
             now = namespace_of(shared, owner)
             self._pinned |= {(owner, name) for name in now if now[name] is not values.get(name, Absent)}
+        for name in assigned:  # as in `data = given`, where the script has passed its own `data`
+            if any(before["__main__"].get(name, Absent) is argument for argument in initargs):
+                self._pinned.add(("__main__", name))
         for name, digest in digests.items():
             if digest_of(before["__main__"][name], SMALL_BYTES_MAX)[0] != digest:
                 self._pinned.add(("__main__", name))

@@ -15,6 +15,7 @@ from typing import Any
 
 from zmesh._parallel.callables import Pickled, Restorer
 from zmesh._parallel.calls import Settings
+from zmesh._parallel.forked import safety
 from zmesh._parallel.forked.channel import Mailbox, Record, message, private
 from zmesh._parallel.forked.pickling import Pickler, Shared
 from zmesh._parallel.forked.variables import Heir, Update
@@ -42,7 +43,7 @@ class ForkedWorker:
         self._heir, self._pickler = Heir(shared), Pickler(shared)
         self._restorer = Restorer(shared.loads)
         self._update = Update(None)  # of the current callable
-        self._load_error: BaseException | None = None  # of the current callable
+        self._load_error: BaseException | None = None  # the next batch tries again
         self._sending = threading.Lock()  # the call's threads may log
 
     def run(self, number: int, settings: Settings) -> None:
@@ -97,7 +98,7 @@ class ForkedWorker:
             elif kind == CALLABLE:
                 callable_data = data
             elif is_first or self._take_token():
-                if callable_data is not None or (is_first and of_arguments):
+                if callable_data is not None or (is_first and (of_arguments or self._load_error)):
                     self._load(callable_data, of_arguments)
                 self._mailbox.append(*self._call(data, buffers))
                 self._mailbox.flush()
@@ -112,10 +113,10 @@ class ForkedWorker:
             return False
 
     def _load(self, callable_data: bytes | None, of_arguments: bytes) -> None:
+        self._load_error = None
         try:
             if callable_data is not None:
                 (sys.path[:], edited, self._update), rest = pickle.loads(callable_data)
-                self._load_error = None
                 self._restorer.receive(Pickled(rest, []))
                 reload_edited(edited)
             if of_arguments:
@@ -173,7 +174,7 @@ def unpicklable(value: Any, what: str, error: BaseException) -> BaseException:
         return error
     from zmesh._runtime.values.serialization import unpicklable as explain
 
-    if "zmesh._runtime.session.session" in sys.modules and _holds_refs(value):
+    if safety.uses_mesh() and _holds_refs(value):
         advice = "call zmesh.init() before you create the pool"
         return SerializationError(f"{what}: a worker that was forked cannot exchange refs or actors; {advice}", what)
     explained = explain(value, what, error)

@@ -304,7 +304,7 @@ class ForkedWorkers:
             return b""
         try:
             return pickle.dumps(self._capturer.needs(pickler.definitions, []).update)
-        except (Unsupported, SerializationError, EOFError) as error:
+        except (SerializationError, EOFError) as error:
             advice = "Define it before the pool's first call, or call zmesh.init() before you create the pool"
             text = f"the function or class of an argument needs a value that cannot be sent: {error}. {advice}"
             while calls:
