@@ -53,12 +53,15 @@ def main() -> None:
     """Measure and print the medians."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("words", nargs="*")
+    parser.add_argument("--data", action="store_true", help="run the pipelines of Data instead of the pools")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--cpu", action="store_true", help="measure CPU time, which a busy machine distorts less")
     given = parser.parse_args()
     rows, ratios = [["Seconds", OURS, ORIGINAL, f"{OURS} / original"]], []
     with tempfile.TemporaryDirectory() as folder:
-        for title, program in workloads.POOLS.items():
+        if given.data:
+            run(workloads.MAKE_INPUTS, Path(folder), counts_cpu=False)
+        for title, program in (workloads.DATA if given.data else workloads.POOLS).items():
             if not given.words or any(word in title for word in given.words):
                 ours, theirs = compare(program, Path(folder), given.rounds, counts_cpu=given.cpu)
                 ratios.append(ours / theirs)

@@ -89,3 +89,64 @@ POOLS = {
         JOBLIB, f"{_ARRAYS}\nprint(sum(Parallel(2)(delayed(np.max)(a) for a in arrays)))"
     ),
 }
+
+# Small pipelines of Data, beside polars or a loop over its rows. This program writes their inputs.
+MAKE_INPUTS = """
+import polars as pl
+
+def orders(rows):
+    return pl.DataFrame({"shop": list("abcd") * (rows // 4), "price": range(rows)})
+
+orders(2_000).write_csv("orders.csv")
+orders(20_000).write_parquet("orders.parquet")
+orders(2_000_000).write_csv("many_orders.csv")
+pl.DataFrame({"shop": list("abcd"), "town": ["Ulm", "Rome", "Oslo", "Bern"]}).write_parquet("shops.parquet")
+"""
+
+
+def _pipeline(ours: str, original: str, times: int = 1) -> Program:
+    loop = f"for n in range(1, {times + 1}): print({{}})\n".format
+    imports = "import zmesh.data as zd\nfrom zmesh.data.expressions import col\n"
+    return Program(imports + loop(ours), "import polars as pl\n" + loop(original))
+
+
+_ROWS = "for row in pl.read_csv('many_orders.csv').iter_rows(named=True)"
+DATA = {
+    "200 queries of a CSV file": _pipeline(
+        "zd.read_csv('orders.csv').filter(expr=col('price') >= n).max('price')",
+        "pl.scan_csv('orders.csv').filter(pl.col('price') >= n).select(pl.max('price')).collect().item()",
+        200,
+    ),
+    "100 groupings of a Parquet file": _pipeline(
+        "[row['sum(price)'] for row in zd.read_parquet('orders.parquet').filter(expr=col('price') >= n)"
+        ".groupby('shop').sum('price').take_all()]",
+        "pl.scan_parquet('orders.parquet').filter(pl.col('price') >= n)"
+        ".group_by('shop').agg(pl.sum('price')).sort('shop').collect()['price'].to_list()",
+        100,
+    ),
+    "50 joins and sorts": _pipeline(
+        "zd.read_parquet('orders.parquet').join(zd.read_parquet('shops.parquet'), 'inner', on='shop')"
+        ".sort('price', descending=True).take(n)[-1]['town']",
+        "pl.scan_parquet('orders.parquet').join(pl.scan_parquet('shops.parquet'), on='shop')"
+        ".sort('price', descending=True).head(n).collect()['town'][-1]",
+        50,
+    ),
+    "200 sums of items": _pipeline(
+        "zd.from_items([{'x': x} for x in range(n)]).with_column('y', col('x') * 2).sum('y')",
+        "pl.DataFrame([{'x': x} for x in range(n)]).with_columns(y=pl.col('x') * 2)['y'].sum()",
+        200,
+    ),
+    "100 runs of a batch function": _pipeline(
+        "zd.read_parquet('orders.parquet').map_batches(lambda batch: {'tax': batch['price'] * n}).sum('tax')",
+        "pl.DataFrame({'tax': pl.read_parquet('orders.parquet')['price'].to_numpy() * n})['tax'].sum()",
+        100,
+    ),
+    "`filter` by a function, 2,000,000 rows": _pipeline(
+        "zd.read_csv('many_orders.csv').filter(lambda row: row['price'] % 3 == 0).count()",
+        f"sum(row['price'] % 3 == 0 {_ROWS})",
+    ),
+    "`map` by a function, 2,000,000 rows": _pipeline(
+        "zd.read_csv('many_orders.csv').map(lambda row: {'shop': row['shop'], 'tax': row['price'] // 5}).sum('tax')",
+        f"pl.DataFrame([{{'shop': row['shop'], 'tax': row['price'] // 5}} {_ROWS}])['tax'].sum()",
+    ),
+}
