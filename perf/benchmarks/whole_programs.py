@@ -13,7 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from perf.support.table import OURS, format_number, markdown, rotated
+from perf.support.table import OURS, Round, print_table, rotated
 from perf.workloads import whole_programs as workloads
 
 ORIGINAL = "Original"
@@ -33,20 +33,19 @@ def _children_cpu_s() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def compare(program: workloads.Program, folder: Path, rounds: int, *, counts_cpu: bool) -> tuple[float, float]:
-    """Return the median seconds of a program with zmesh, and of its original."""
-    (folder / "helpers.py").write_text(program.module)
-    texts = {OURS: program.ours, ORIGINAL: program.original}
-    times: dict[str, list[float]] = {name: [] for name in texts}
-    outputs = set()
-    for number in range(rounds):
+def run_round(programs: dict[str, workloads.Program], folder: Path, number: int, *, counts_cpu: bool) -> Round:
+    """Run each program once with zmesh and once without."""
+    times: Round = {OURS: {}, ORIGINAL: {}}
+    for title, program in programs.items():
+        (folder / "helpers.py").write_text(program.module)
+        texts, outputs = {OURS: program.ours, ORIGINAL: program.original}, {}
         for name in rotated(texts, number):
-            seconds, output = run(texts[name], folder, counts_cpu=counts_cpu)
-            times[name].append(seconds)
-            outputs.add(output)
-    if len(outputs) != 1:
-        raise SystemExit(f"the outputs differ: {outputs}")
-    return statistics.median(times[OURS]), statistics.median(times[ORIGINAL])
+            times[name][f"{title}, s"], outputs[name] = run(texts[name], folder, counts_cpu=counts_cpu)
+        if outputs[OURS] != outputs[ORIGINAL]:
+            raise SystemExit(f"{title}: the outputs differ: {outputs}")
+    for seconds in times.values():
+        seconds["Geometric mean, s"] = statistics.geometric_mean(seconds.values())
+    return times
 
 
 def main() -> None:
@@ -57,17 +56,13 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--cpu", action="store_true", help="measure CPU time, which a busy machine distorts less")
     given = parser.parse_args()
-    rows, ratios = [["Seconds", OURS, ORIGINAL, f"{OURS} / original"]], []
+    programs = workloads.DATA if given.data else workloads.POOLS
+    if given.words:
+        programs = {title: programs[title] for title in programs if any(word in title for word in given.words)}
     with tempfile.TemporaryDirectory() as folder:
         if given.data:
             run(workloads.MAKE_INPUTS, Path(folder), counts_cpu=False)
-        for title, program in (workloads.DATA if given.data else workloads.POOLS).items():
-            if not given.words or any(word in title for word in given.words):
-                ours, theirs = compare(program, Path(folder), given.rounds, counts_cpu=given.cpu)
-                ratios.append(ours / theirs)
-                rows.append([title, format_number(ours), format_number(theirs), f"{format_number(ours / theirs)}x"])
-    rows.append(["Geometric mean", "", "", f"{format_number(statistics.geometric_mean(ratios))}x"])
-    print(markdown(rows))
+        print_table([run_round(programs, Path(folder), number, counts_cpu=given.cpu) for number in range(given.rounds)])
 
 
 if __name__ == "__main__":
