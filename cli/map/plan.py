@@ -50,25 +50,11 @@ class Plan:
         self._completed = _completed_jobs(settings) if is_resuming else None
         command, sources = split_command_line(words)
         self._files = source_files(settings.arg_file, sources)
-        if not settings.replace:
-            raise ConfigError("-I requires a non-empty placeholder, e.g. -I @")
-        if any(
-            "{%}" in name
-            for name in (settings.results or "", *settings.transferfile, *settings.returned, *settings.trc)
-        ):
-            raise ConfigError(
-                "{%} cannot be used in the names of a job's files, because many jobs share a slot: use the job "
-                "number {#}"
-            )
+        _check_placeholders(settings)
         pipe = settings.pipe or settings.pipe_part
-        if pipe and not command:
-            raise ConfigError("--pipe needs a command that reads its standard input, e.g. zmesh map --pipe wc -l")
-        has_arguments = any(source.words for source in sources)
-        if (pipe and has_arguments) or (settings.pipe and not settings.pipe_part and self._files):
-            raise ConfigError(
-                "--pipe and --pipepart pass blocks to jobs, not arguments: --pipe splits standard input, and "
-                "--pipepart -a FILE splits a file"
-            )
+        if pipe:
+            has_arguments = any(source.words for source in sources)
+            _check_pipe(settings, bool(command), has_arguments or bool(self._files and not settings.pipe_part))
         self._commands = iter(()) if pipe or settings.retry_failed else self._read(sources, on_idle)
         repeat = settings.context or settings.max_replace_args is not None or settings.max_lines is not None
         self.template = Template(
@@ -87,14 +73,10 @@ class Plan:
             for name in (*settings.transferfile, *([settings.replace] if settings.trc else []))
         ]
         self._output_files = [self._unquoted_template(name) for name in (*settings.returned, *settings.trc)]
-        if pipe and (settings.csv or settings.encoding):
-            raise ConfigError("--csv and --encoding apply to arguments, but --pipe and --pipepart pass on bytes")
         if self.names:
             self._check_columns()
         if self.template.needs_job_count and pipe:
             raise ConfigError("{##} and {0#} cannot be used with --pipe or --pipepart")
-        if settings.round_robin and settings.pipe_part:
-            raise ConfigError("--round-robin cannot be used with --pipepart: use --block -1 for one job per slot")
 
     def _check_columns(self) -> None:
         """Raise a ConfigError if a placeholder names a column that the header lacks."""
@@ -439,6 +421,31 @@ def _expand_escapes(text: str) -> str:
 
 def _unescape_separator(text: str) -> str:
     return re.sub(r"\\([nt0r\\])", lambda match: _ESCAPES[match[1]], text)
+
+
+def _check_placeholders(settings: Settings) -> None:
+    if not settings.replace:
+        raise ConfigError("-I requires a non-empty placeholder, e.g. -I @")
+    names = (settings.results or "", *settings.transferfile, *settings.returned, *settings.trc)
+    if any("{%}" in name for name in names):
+        raise ConfigError(
+            "{%} cannot be used in the names of a job's files, because many jobs share a slot: use the job number {#}"
+        )
+
+
+def _check_pipe(settings: Settings, has_command: bool, has_arguments: bool) -> None:
+    """Refuse what cannot be combined with --pipe or --pipepart."""
+    if not has_command:
+        raise ConfigError("--pipe needs a command that reads its standard input, e.g. zmesh map --pipe wc -l")
+    if has_arguments:
+        raise ConfigError(
+            "--pipe and --pipepart pass blocks to jobs, not arguments: --pipe splits standard input, and "
+            "--pipepart -a FILE splits a file"
+        )
+    if settings.csv or settings.encoding:
+        raise ConfigError("--csv and --encoding apply to arguments, but --pipe and --pipepart pass on bytes")
+    if settings.round_robin and settings.pipe_part:
+        raise ConfigError("--round-robin cannot be used with --pipepart: use --block -1 for one job per slot")
 
 
 def _completed_jobs(settings: Settings) -> "CompletedJobs":

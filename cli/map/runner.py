@@ -290,8 +290,9 @@ class Runner:
             has_died = not isinstance(error, TaskUnschedulableError)
             may_rerun = self._options.rerun_lost and (self._exclude_dead_nodes() or has_died)
             if may_rerun and not shares.has_changed_input(generator):
-                for job in batch.jobs if has_died else ():
-                    self._report_lost(job, error)
+                if has_died:
+                    for job in batch.jobs:
+                        self._report_lost(job, error)
                 self._requeue(batch, len(batch.jobs))
             else:
                 for job in batch.jobs:

@@ -62,9 +62,10 @@ def _redact_error(error: BaseException | None, seen: set[int]) -> None:
         return
     seen.add(id(error))
     error.args = tuple(redact(one) if isinstance(one, str) else one for one in error.args)
-    for name in ("strerror", "filename", "filename2") if isinstance(error, OSError) else ():
-        if isinstance(text := getattr(error, name), str):
-            setattr(error, name, redact(text))
+    if isinstance(error, OSError):
+        for name in ("strerror", "filename", "filename2"):
+            if isinstance(text := getattr(error, name), str):
+                setattr(error, name, redact(text))
     if hasattr(error, "__notes__"):
         error.__notes__ = [*map(redact, error.__notes__)]
     for link in "__cause__", "__context__":

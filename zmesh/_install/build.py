@@ -114,6 +114,11 @@ def _is_usable(python: Path) -> bool:
     return b"No module named 'zmesh'" not in process.stderr  # other failures may pass, and a node may be running in it
 
 
+def _absent_archives(sources: dict[str, Any]) -> list[str]:
+    keys = [source["location"] for source in sources.values() if source["kind"] == "archive"]
+    return [key for key in keys if not Path(ARCHIVES, key).exists()]
+
+
 def _installed(environment: Path) -> list[importlib.metadata.Distribution]:
     path = glob.glob(f"{glob.escape(str(environment))}/lib/python*/site-packages")
     return list(importlib.metadata.distributions(path=path))
@@ -145,32 +150,39 @@ class _Builder:
     def build(self) -> dict[str, Any]:
         """Return either the archives that are needed first, or the versions that were installed."""
         shutil.rmtree(self._environment, ignore_errors=True)
-        first = [
-            source for package in self._packages for source in package["sources"][:1] if source["kind"] == "archive"
-        ]
-        if needed := [source["location"] for source in first if not Path(ARCHIVES, source["location"]).exists()]:
+        if needed := _absent_archives(self._sources(0)):
             return {"needed": needed}  # before conda does its work, which would have to be repeated
         if self._request.get("conda"):
             self._create_with_conda(*self._request["conda"])
         elif error := self._run_uv(["venv", "--python", sys.executable, str(self._environment)]):
             raise BuildError(error)
         for attempt in range(max(len(package["sources"]) for package in self._packages)):
-            sources = {
-                package["name"]: package["sources"][attempt]
-                for package in self._packages
-                if package["name"] not in self._used and attempt < len(package["sources"])
-            }
-            keys = [source["location"] for source in sources.values() if source["kind"] == "archive"]
-            if needed := [key for key in keys if not Path(ARCHIVES, key).exists()]:
+            sources = self._sources(attempt)
+            if needed := _absent_archives(sources):
                 return {"needed": needed}
             for kind in ("index", "wheel", "archive"):
                 self._install([(name, source) for name, source in sources.items() if source["kind"] == kind])
             self._reject_namesakes(sources)
-        for package in (package for package in self._packages if package["name"] not in self._used):
+        self._check_required_packages()
+        return self._finish()
+
+    def _sources(self, attempt: int) -> dict[str, Any]:
+        """Return the source to try for each package that is not installed yet."""
+        return {
+            package["name"]: package["sources"][attempt]
+            for package in self._packages
+            if package["name"] not in self._used and attempt < len(package["sources"])
+        }
+
+    def _check_required_packages(self) -> None:
+        for package in self._packages:
             # The user's own project can be built on any platform, so a failure means that this host lacks something.
             is_own = any(source["kind"] == "archive" for source in package["sources"])
-            if is_own or not package["is_optional"]:
+            if package["name"] not in self._used and (is_own or not package["is_optional"]):
                 raise BuildError(f"{package['name']} cannot be installed:\n{self._errors[package['name']]}")
+
+    def _finish(self) -> dict[str, Any]:
+        """Complete and verify the environment, and mark it as ready. Return what it contains."""
         if not self._request["is_same_platform"]:
             self._install_platform_dependencies()
         if not (self._environment / "bin/uv").exists():

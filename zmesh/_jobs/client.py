@@ -164,9 +164,10 @@ class Jobs:
         records: dict[str, Record] = {}
         for node in self._live_nodes():
             reported = self._call_manager(node, "all")
-            for record in reported if isinstance(reported, list) else ():
-                known = records.get(record.job_id)
-                records[record.job_id] = record if known is None else merged(known, record)
+            if isinstance(reported, list):
+                for record in reported:
+                    known = records.get(record.job_id)
+                    records[record.job_id] = record if known is None else merged(known, record)
         existing = [record for record in records.values() if not record.deleted]
         return sorted(existing, key=lambda record: record.order.submitted_s)
 

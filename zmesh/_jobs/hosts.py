@@ -140,16 +140,17 @@ def gather(target: Any, chunks: list[Chunk], advance: Advance = lambda done: Non
     """
     lacking = api.get(target.call.remote(job_files.chunks.missing, chunks))
     problem: Exception | None = None
-    for source in connect(live_members()).values() if lacking else ():
-        try:
-            absent = api.get(source.call.remote(job_files.chunks.missing, lacking), timeout=REPLY_TIMEOUT_S)
-            if present := [chunk for chunk in chunks if chunk in lacking and chunk not in absent]:
-                store(target, present, functools.partial(source.call.remote, job_files.chunks.read), advance)
-        except MeshError as error:
-            problem = getattr(error, "cause", None) or error
-        else:
-            if not (lacking := absent):
-                return
+    if lacking:
+        for source in connect(live_members()).values():
+            try:
+                absent = api.get(source.call.remote(job_files.chunks.missing, lacking), timeout=REPLY_TIMEOUT_S)
+                if present := [chunk for chunk in chunks if chunk in lacking and chunk not in absent]:
+                    store(target, present, functools.partial(source.call.remote, job_files.chunks.read), advance)
+            except MeshError as error:
+                problem = getattr(error, "cause", None) or error
+            else:
+                if not (lacking := absent):
+                    return
     if lacking:
         raise MeshError(f"the job's files cannot be fetched: {problem or 'no running host has them'}")
 

@@ -30,9 +30,10 @@ def offsets(log: str) -> list[int]:
 def rotate(log: str, before: int) -> None:
     """Remove the segments that end at least SEGMENT_BYTES before an offset."""
     for start, end in pairwise(offsets(log)):
-        for path in (f"{log}@{start}", f"{log}@{start}-streams") if end + SEGMENT_BYTES <= before else ():
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(path)
+        if end + SEGMENT_BYTES <= before:
+            for path in (f"{log}@{start}", f"{log}@{start}-streams"):
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(path)
 
 
 def copy_to_log(pipes: list[int], log: str, pidfd: int, *, rotates: bool, ending: Iterable[bytes] = ()) -> None:

@@ -90,7 +90,13 @@ def parse(given: Mapping[str, Any], base: ActorOptions | None = None) -> ActorOp
         values[name] = DEFAULTS[name] if value is None else value
     values["runtime_env"] = envs.check(values.get("runtime_env"))
     options = ActorOptions(**values)
-    check_retries("max_restarts", options.max_restarts, "restarts")
+    _check_calls(options)
+    _check_lifetime(options)
+    as_task(options)
+    return options
+
+
+def _check_calls(options: ActorOptions) -> None:
     check_retries("max_task_retries", options.max_task_retries)
     if options.max_pending_calls != -1:
         check_integer("max_pending_calls", options.max_pending_calls, 1, INT32_MAX, special={-1: "no limit"})
@@ -99,6 +105,11 @@ def parse(given: Mapping[str, Any], base: ActorOptions | None = None) -> ActorOp
     for name, count in (options.concurrency_groups or {}).items():
         if not isinstance(name, str) or not name or not is_integer(count, 1, INT32_MAX):
             raise ConfigError(f"concurrency_groups must map names to positive integers; got {name!r}: {count!r}")
+
+
+def _check_lifetime(options: ActorOptions) -> None:
+    """Check the options that say how an actor is found, how long it lives and what survives it."""
+    check_retries("max_restarts", options.max_restarts, "restarts")
     for name in ("name", "namespace"):
         text = getattr(options, name)
         if text is not None and (not is_text(text) or not text):
@@ -113,8 +124,6 @@ def parse(given: Mapping[str, Any], base: ActorOptions | None = None) -> ActorOp
         raise ConfigError(f"checkpoint must be a zmesh.util.checkpoint.Store; got {options.checkpoint!r}")
     if not is_amount(options.checkpoint_s) or not options.checkpoint_s:
         raise ConfigError(f"checkpoint_s must be a positive number of seconds; got {options.checkpoint_s!r}")
-    as_task(options)
-    return options
 
 
 def checkpoint_plan(options: ActorOptions, cls: type[Any], namespace: str) -> tuple[Any, str, float] | None:

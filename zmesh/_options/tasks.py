@@ -167,26 +167,7 @@ def _check(options: TaskOptions) -> None:
     returns = options.num_returns
     if returns is not None and returns != "streaming":
         check_integer("num_returns", returns, 0, RETURNS_MAX, special={"streaming": ""})
-    for name in ("num_cpus", "num_gpus", "memory"):
-        amount = getattr(options, name)
-        if not is_amount(amount):
-            raise ConfigError(f"{name} must be a number between 0 and {AMOUNT_MAX:.0e}; got {amount!r}")
-    if options.num_gpus > 1 and options.num_gpus != int(options.num_gpus):
-        raise ConfigError(f"num_gpus must be an integer if it is greater than 1; got {options.num_gpus!r}")
-    if options.resources is not None and not isinstance(options.resources, Mapping):
-        raise ConfigError(f'resources must be a dict such as {{"disk": 1}}; got {options.resources!r}')
-    for name, amount in (options.resources or {}).items():
-        if isinstance(name, str) and is_constraint(name) and not is_address_resource(name):
-            raise ConfigError(
-                f"{name!r} is a reserved resource name: to choose a node, use scheduling_strategy= or label_selector="
-            )
-        if isinstance(name, str) and "@" in name:
-            raise ConfigError(f"a resource name must not contain '@'; got {name!r}")
-        if name in ("CPU", "GPU", "memory"):
-            option = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}[name]
-            raise ConfigError(f"resources must not contain {name!r}: use {option}={amount!r}")
-        if not is_text(name) or not is_amount(amount):
-            raise ConfigError(f"resources must map names to non-negative numbers; got {name!r}: {amount!r}")
+    _check_resources(options)
     check_retries("max_retries", options.max_retries)
     check_retries("oom_retries", options.oom_retries)
     check_integer("max_calls", options.max_calls, 0, INT32_MAX)
@@ -211,6 +192,29 @@ def check_accelerator_type(kind: object) -> None:
     """Raise ConfigError unless `kind` is None or could be the name of a GPU model."""
     if kind is not None and not (isinstance(kind, str) and is_text(kind) and kind and not {"@", " "} & set(kind)):
         raise ConfigError(f'accelerator_type must be a name without spaces, such as "RTX-A6000"; got {kind!r}')
+
+
+def _check_resources(options: TaskOptions) -> None:
+    for name in ("num_cpus", "num_gpus", "memory"):
+        amount = getattr(options, name)
+        if not is_amount(amount):
+            raise ConfigError(f"{name} must be a number between 0 and {AMOUNT_MAX:.0e}; got {amount!r}")
+    if options.num_gpus > 1 and options.num_gpus != int(options.num_gpus):
+        raise ConfigError(f"num_gpus must be an integer if it is greater than 1; got {options.num_gpus!r}")
+    if options.resources is not None and not isinstance(options.resources, Mapping):
+        raise ConfigError(f'resources must be a dict such as {{"disk": 1}}; got {options.resources!r}')
+    for name, amount in (options.resources or {}).items():
+        if isinstance(name, str) and is_constraint(name) and not is_address_resource(name):
+            raise ConfigError(
+                f"{name!r} is a reserved resource name: to choose a node, use scheduling_strategy= or label_selector="
+            )
+        if isinstance(name, str) and "@" in name:
+            raise ConfigError(f"a resource name must not contain '@'; got {name!r}")
+        if name in ("CPU", "GPU", "memory"):
+            option = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}[name]
+            raise ConfigError(f"resources must not contain {name!r}: use {option}={amount!r}")
+        if not is_text(name) or not is_amount(amount):
+            raise ConfigError(f"resources must map names to non-negative numbers; got {name!r}: {amount!r}")
 
 
 def _check_types(options: TaskOptions) -> None:

@@ -175,9 +175,11 @@ class Checkpoint:
         """
         self._check_host()
         chunks: dict[str, list[Any]] = {}  # {file name: its chunks}; empty if the files are on disk
-        for piece in self._pieces() if self._path is None and self._storage is None else ():
-            for (name, offset), content in piece.items():
-                chunks[name] = [*chunks[name], content] if offset else [content]  # if names collide, the last file wins
+        if self._path is None and self._storage is None:
+            for piece in self._pieces():
+                for (name, offset), content in piece.items():
+                    # If names collide, the last file wins.
+                    chunks[name] = [*chunks[name], content] if offset else [content]
 
         def read(number: int) -> Any:  # a copy-on-write memory map would be ten times slower
             name = BUFFER.format(number)

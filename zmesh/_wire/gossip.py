@@ -255,36 +255,41 @@ def packed_bytes(value: Any, depth: int = DEPTH_MAX) -> int:
     """
     kind = type(value)
     if kind is int:
-        if -32 <= value < 128:
-            return 1
-        if -(2**63) <= value < 2**64:
-            size = value.bit_length() if value >= 0 else (~value).bit_length() + 1
-            return 2 if size <= 8 else 3 if size <= 16 else 5 if size <= 32 else 9
-        return -1
+        return _integer_bytes(value)
     if kind is str or kind is bytes:
-        try:
-            size = len(value.encode()) if kind is str else len(value)
-        except UnicodeEncodeError:
-            return -1
-        return size + (1 if kind is str and size < 32 else 2 if size < 256 else 3 if size < 65536 else 5)
+        return _string_bytes(value)
     if kind is float:
         return 9 if value - value == 0.0 else -1  # rejects NaN and the infinities
     if value is None or kind is bool:
         return 1
-    if kind is not dict and kind is not list and kind is not tuple:
+    if not depth or (kind is not dict and kind is not list and kind is not tuple):
         return -1
     total = 1 if len(value) < 16 else 3 if len(value) < 65536 else 5
-    if not depth:
-        return -1
-    for item in value:
+    for item in (*value, *value.values()) if kind is dict else value:
         size = packed_bytes(item, depth - 1)
-        if kind is dict and size > 0:
-            inner = packed_bytes(value[item], depth - 1)
-            size = size + inner if inner > 0 else -1
         if size < 0:
             return -1
         total += size
     return total
+
+
+def _integer_bytes(value: int) -> int:
+    if -32 <= value < 128:
+        return 1
+    if not -(2**63) <= value < 2**64:
+        return -1
+    bits = value.bit_length() if value >= 0 else (~value).bit_length() + 1
+    return 2 if bits <= 8 else 3 if bits <= 16 else 5 if bits <= 32 else 9
+
+
+def _string_bytes(value: str | bytes) -> int:
+    try:
+        size = len(value.encode() if isinstance(value, str) else value)
+    except UnicodeEncodeError:
+        return -1
+    if size < 32 and isinstance(value, str):
+        return size + 1
+    return size + (2 if size < 256 else 3 if size < 65536 else 5)
 
 
 def _count(value: Any, maximum: int = _SEQ_MAX, minimum: int = 0) -> bool:

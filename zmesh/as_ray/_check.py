@@ -88,48 +88,70 @@ def _findings(tree: ast.AST) -> Iterator[tuple[int, Finding | None]]:
     nodes = list(ast.walk(tree))
     bound: defaultdict[str, set[str]] = defaultdict(set)  # {variable: the names of Ray that it is imported as}
     for node in nodes:
-        if isinstance(node, ast.Import) or (isinstance(node, ast.ImportFrom) and not node.level):
-            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
-            for alias in node.names:
-                if f"{(name := (prefix + alias.name).removesuffix('.*'))}.".startswith("ray."):
-                    variable, value = (alias.asname or alias.name, name) if prefix or alias.asname else ("ray", "ray")
-                    bound[variable].add(value)
-                    yield alias.lineno, _look_up(name)[1]
-
+        for line, name, variable, value in _imports_of_ray(node):
+            bound[variable].add(value)
+            yield line, _look_up(name)[1]
+    if not bound:
+        return
     shadowed = {name for node in nodes for name in _uses_of_parameters(node, bound)}
-
-    def names_of(node: ast.AST) -> list[str]:
-        path = ""
-        while isinstance(node, ast.Attribute):
-            path, node = f".{node.attr}{path}", node.value
-        if isinstance(node, ast.Call) and path and names_of(node.func) == ["ray.get_runtime_context"]:
-            return [f"ray.runtime_context.RuntimeContext{path}"]
-        if not isinstance(node, ast.Name) or node in shadowed:
-            return []
-        return [name + path for name in bound.get(node.id, ())]
-
     inner = {node.value for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load)}
-    for node in nodes if bound else ():
+    for node in nodes:
         if isinstance(node, ast.Attribute | ast.Name) and isinstance(node.ctx, ast.Load) and node not in inner:
-            yield from ((node.lineno, _look_up(name)[1]) for name in names_of(node))
+            for name in _names_of(node, bound, shadowed):
+                yield node.lineno, _look_up(name)[1]
         elif isinstance(node, ast.Call):
             is_options = isinstance(node.func, ast.Attribute) and node.func.attr == "options"
-            for keyword in node.keywords:
-                for function in ["ray.remote"] if is_options else names_of(node.func):
-                    yield keyword.lineno, _keyword(function, keyword.arg) if keyword.arg else None
-                if keyword.arg == "runtime_env" and isinstance(keyword.value, ast.Dict):
-                    for key, item in zip(keyword.value.keys, keyword.value.values, strict=True):
-                        is_absent = isinstance(item, ast.Constant) and item.value is None
-                        if isinstance(key, ast.Constant) and not is_absent:
-                            yield key.lineno, _table().get(("Runtime environments", str(key.value)))
+            yield from _keyword_findings(node, ["ray.remote"] if is_options else _names_of(node.func, bound, shadowed))
+
+
+def _imports_of_ray(node: ast.AST) -> Iterator[tuple[int, str, str, str]]:
+    """Yield the line and name of what a statement imports from Ray, the variable that it binds, and that one's name."""
+    if isinstance(node, ast.Import):
+        prefix = ""
+    elif isinstance(node, ast.ImportFrom) and not node.level:
+        prefix = f"{node.module}."
+    else:
+        return
+    for alias in node.names:
+        name = (prefix + alias.name).removesuffix(".*")
+        if not f"{name}.".startswith("ray."):
+            continue
+        if prefix or alias.asname:
+            yield alias.lineno, name, alias.asname or alias.name, name
+        else:
+            yield alias.lineno, name, "ray", "ray"
+
+
+def _names_of(node: ast.AST, bound: dict[str, set[str]], shadowed: Container[ast.AST]) -> list[str]:
+    """Return the names of Ray for which an expression may stand."""
+    path = ""
+    while isinstance(node, ast.Attribute):
+        path, node = f".{node.attr}{path}", node.value
+    if isinstance(node, ast.Call) and path and _names_of(node.func, bound, shadowed) == ["ray.get_runtime_context"]:
+        return [f"ray.runtime_context.RuntimeContext{path}"]
+    if not isinstance(node, ast.Name) or node in shadowed:
+        return []
+    return [name + path for name in bound.get(node.id, ())]
+
+
+def _keyword_findings(call: ast.Call, functions: list[str]) -> Iterator[tuple[int, Finding | None]]:
+    for keyword in call.keywords:
+        for function in functions:
+            yield keyword.lineno, _keyword(function, keyword.arg) if keyword.arg else None
+        if keyword.arg == "runtime_env" and isinstance(keyword.value, ast.Dict):
+            for key, item in zip(keyword.value.keys, keyword.value.values, strict=True):
+                is_absent = isinstance(item, ast.Constant) and item.value is None
+                if isinstance(key, ast.Constant) and not is_absent:
+                    yield key.lineno, _table().get(("Runtime environments", str(key.value)))
 
 
 def _uses_of_parameters(node: ast.AST, names: Container[str]) -> Iterator[ast.Name]:
     """If a node is a function, yield the uses of those of its parameters that have one of these names."""
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
         parameters = {item.arg for item in ast.walk(node.args) if isinstance(item, ast.arg) and item.arg in names}
-        for part in (node.body if isinstance(node.body, list) else [node.body]) if parameters else ():
-            yield from (item for item in ast.walk(part) if isinstance(item, ast.Name) and item.id in parameters)
+        if parameters:
+            for part in node.body if isinstance(node.body, list) else [node.body]:
+                yield from (item for item in ast.walk(part) if isinstance(item, ast.Name) and item.id in parameters)
 
 
 @functools.cache
@@ -139,9 +161,10 @@ def _table() -> dict[tuple[str, str], Finding]:
     for section, entries in tomllib.loads(TABLE.read_text(encoding="utf-8")).items():
         for entry in entries:
             note = re.sub(r"\[([^]]+)\]\(\.\./([\w/-]+\.md[^)]*)\)", r"\1 (docs/\2)", entry.get("note", ""))
-            for text in entry.get("names", ()) if entry["status"] in ("absent", "different") else ():
-                name = ("ray.exceptions." if section == "Exceptions" else "") + re.split("[(=]", text)[0]
-                rows["" if name.startswith("ray.") else section, name] = Finding(name, entry["status"], note)
+            if entry["status"] in ("absent", "different"):
+                for text in entry.get("names", ()):
+                    name = ("ray.exceptions." if section == "Exceptions" else "") + re.split("[(=]", text)[0]
+                    rows["" if name.startswith("ray.") else section, name] = Finding(name, entry["status"], note)
     return rows
 
 

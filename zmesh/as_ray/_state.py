@@ -195,11 +195,14 @@ def _lister(kind: str) -> Callable[..., list[Row]]:
         limit = as_integer("limit", limit, 1, sys.maxsize)
         with _watch(address) as watch:
             rows = _ROWS[kind](watch)
-        for key, relation, value in check_filters(filters, rows[0], translate=False) if rows else ():
-            name, wanted = _task_filter(key, value) if kind == "tasks" else (key, value)
-            rows = [
-                row for row in rows if passes({key: "" if row[name] is None else row[name]}, [(key, relation, wanted)])
-            ]
+        if rows:
+            for key, relation, value in check_filters(filters, rows[0], translate=False):
+                name, wanted = _task_filter(key, value) if kind == "tasks" else (key, value)
+                rows = [
+                    row
+                    for row in rows
+                    if passes({key: "" if row[name] is None else row[name]}, [(key, relation, wanted)])
+                ]
         if len(rows) > limit:
             warn("as_ray.truncated_list", f"listing {limit} of {len(rows)} {kind}: raise the limit for more", key=kind)
         return rows[:limit]

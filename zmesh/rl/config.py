@@ -226,9 +226,10 @@ class AlgorithmConfig(Mapping[str, Any]):
         methods = callback_methods(None if callbacks_class is None else callbacks_class())
         for name in sorted(methods.keys() & given.keys()):
             warn_unused(f"the method {name}", "the argument of the same name replaces it")
-        for name, earlier in self._given.items() if callbacks_class is not None else ():
-            if name.startswith("on_") and isinstance(getattr(earlier, "__self__", None), RLlibCallback):
-                methods.setdefault(name, None)
+        if callbacks_class is not None:
+            for name, earlier in self._given.items():
+                if name.startswith("on_") and isinstance(getattr(earlier, "__self__", None), RLlibCallback):
+                    methods.setdefault(name, None)
         return self._set("callbacks", {**methods, **given})
 
     def framework(self, framework: str = "torch", **given: Any) -> Self:

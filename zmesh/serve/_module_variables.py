@@ -40,12 +40,13 @@ def _assignments(module: str) -> dict[str, ast.expr]:
     changes: Counter[str] = Counter()
     for statement in body:
         is_definition = isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
-        for node in () if is_definition else ast.walk(statement):
-            match node:
-                case ast.Name(ctx=ast.Store()) | ast.Attribute(ctx=ast.Store()):
-                    changes[ast.unparse(node)] += 1
-                case ast.Subscript(ctx=ast.Store(), value=owner) | ast.Call(func=ast.Attribute(value=owner)):
-                    changes[ast.unparse(owner).partition("[")[0]] += 1
+        if not is_definition:
+            for node in ast.walk(statement):
+                match node:
+                    case ast.Name(ctx=ast.Store()) | ast.Attribute(ctx=ast.Store()):
+                        changes[ast.unparse(node)] += 1
+                    case ast.Subscript(ctx=ast.Store(), value=owner) | ast.Call(func=ast.Attribute(value=owner)):
+                        changes[ast.unparse(owner).partition("[")[0]] += 1
     sources: dict[str, ast.expr] = {}
     for statement in body:
         if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:

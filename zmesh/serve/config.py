@@ -460,8 +460,9 @@ def _parse_proxies(value: Any) -> list[str]:
 
     entries = [str(entry).strip() for entry in (value if isinstance(value, list | tuple) else str(value).split(","))]
     try:
-        for entry in entries if entries != ["*"] else ():
-            ipaddress.ip_network(entry)
+        if entries != ["*"]:
+            for entry in entries:
+                ipaddress.ip_network(entry)
     except ValueError as error:
         raise ConfigError(
             f"forwarded_allow_ips must hold IP addresses, networks such as 10.1.0.0/16, or '*': {error}"

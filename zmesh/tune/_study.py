@@ -417,9 +417,10 @@ class Study:
             for index, row in enumerate(trial.rows)
             if self._report_error(metrics_of(row)) is None
         )
-        for report in reports if self._needs_results else ():
-            trial = trials[report.trial_number]
-            rules.scheduler.on_trial_restored(self, trial, trial.result(report.row_index))
+        if self._needs_results:
+            for report in reports:
+                trial = trials[report.trial_number]
+                rules.scheduler.on_trial_restored(self, trial, trial.result(report.row_index))
         return reports
 
     def _replay_to_stopper(self, reports: list[_StoredReport], actions: list[str]) -> set[Trial]:

@@ -90,25 +90,10 @@ class Template:
         escape: Callable[[str], str] = str,
         plus: bool = False,
     ) -> None:
-        if any("{=" in word and re.search(r"\{=.*=\}", word) for word in words):
-            raise ConfigError(
-                "{= ... =} is a Perl expression, which zmesh does not support: transform the argument in the command"
-            )
-        self._positions = {name.strip(): index for index, name in enumerate(names, 1) if name.strip()}
-        self._positions |= {name: index for index, name in enumerate(names, 1)}
-        selectors = "|".join([r"-?\d+", *map(re.escape, self._positions)])
-        # If -I has replaced the `{}` marker, a plain {1} is no longer a placeholder. {1.} and the other transformations
-        # still are.
-        untransformed = selectors if marker == "{}" else "|".join(["#", *map(re.escape, self._positions)])
-        inside = rf"[#%]|(?:{selectors})?(?:/\.|//|/|\.)|{untransformed}"
-        self._basic, self._plus = re.compile(rf"\{{(?:{inside})\}}"), None
-        if plus:
-            from . import plus as extended
-
-            extended.check(" ".join(words))
-            self._plus = re.compile(rf"\{{({selectors})?({extended.OPERATION})\}}")
-            inside += rf"|##|0#|(?:{selectors})?(?:{extended.OPERATION})"
-        pattern = re.compile(rf"({re.escape(marker)}|\{{(?:{inside})\}})")
+        _refuse_perl(words)
+        self._positions = _positions_of(names)
+        self._plus: re.Pattern[str] | None = None
+        pattern = self._compile_placeholders(words, marker, plus)
         self.job_count = 1  # the value of `{##}`
         self.is_appended = append and not any(map(pattern.search, words or [marker]))
         self.unexpanded = (
@@ -121,9 +106,7 @@ class Template:
         if self.is_appended:
             words = [*words, marker]
         text = f" {self._break}".join(pattern.sub(lambda match: match[0].replace(" ", _BLANK), word) for word in words)
-        program = text
-        for separator in " \t\n=":
-            program, _, _ = program.partition(separator)
+        program = re.split(r"[ \t\n=]", text, maxsplit=1)[0]
         self._quote = quote if quoting == "arguments" and not pattern.search(program) else escape
         # Split the command at every space, even inside quotes. With `repeat`, each piece that contains `{}` is repeated
         # once per argument.
@@ -133,6 +116,22 @@ class Template:
             repeat and any(placeholder.selector == _ALL_ARGUMENTS for placeholder in placeholders)
             for _, placeholders in self._pieces
         ]
+
+    def _compile_placeholders(self, words: Sequence[str], marker: str, plus: bool) -> re.Pattern[str]:
+        """Set the patterns of each kind of placeholder, and return the one that finds any."""
+        selectors = "|".join([r"-?\d+", *map(re.escape, self._positions)])
+        # If -I has replaced the `{}` marker, a plain {1} is no longer a placeholder. {1.} and the other transformations
+        # still are.
+        untransformed = selectors if marker == "{}" else "|".join(["#", *map(re.escape, self._positions)])
+        inside = rf"[#%]|(?:{selectors})?(?:/\.|//|/|\.)|{untransformed}"
+        self._basic = re.compile(rf"\{{(?:{inside})\}}")
+        if plus:
+            from . import plus as extended
+
+            extended.check(" ".join(words))
+            self._plus = re.compile(rf"\{{({selectors})?({extended.OPERATION})\}}")
+            inside += rf"|##|0#|(?:{selectors})?(?:{extended.OPERATION})"
+        return re.compile(rf"({re.escape(marker)}|\{{(?:{inside})\}})")
 
     def _parse_piece(self, parts: list[str]) -> tuple[list[str], list[Placeholder]]:
         """Separate the literal strings from the placeholders between them."""
@@ -223,3 +222,16 @@ class Template:
         index = int(selector)
         index = index - 1 if index > 0 else len(arguments) + index
         return self._quote(transform(arguments[index])) if 0 <= index < len(arguments) else ""
+
+
+def _refuse_perl(words: Sequence[str]) -> None:
+    if any("{=" in word and re.search(r"\{=.*=\}", word) for word in words):
+        raise ConfigError(
+            "{= ... =} is a Perl expression, which zmesh does not support: transform the argument in the command"
+        )
+
+
+def _positions_of(names: Sequence[str]) -> dict[str, int]:
+    """Return the number of each column, by its name with and without surrounding spaces."""
+    stripped = {name.strip(): index for index, name in enumerate(names, 1) if name.strip()}
+    return stripped | {name: index for index, name in enumerate(names, 1)}

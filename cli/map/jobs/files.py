@@ -85,10 +85,11 @@ def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], d
                 name: _read(name) if os.path.isfile(name) else None for name in _output_names(task) if is_new(name)
             }
         finally:
-            for name in {*task.made} - {*task.files} if task.cleanup else ():
-                # A directory is not deleted, because other jobs may still use it.
-                with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-                    os.unlink(name)
+            if task.cleanup:
+                for name in {*task.made} - {*task.files}:
+                    # A directory is not deleted, because other jobs may still use it.
+                    with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+                        os.unlink(name)
 
 
 def _output_names(task: Task) -> Iterator[str]:

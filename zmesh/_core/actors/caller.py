@@ -652,9 +652,10 @@ class ActorCalls:
 
     def _paused(self, peer: PeerID, message: CallsPaused, now: float) -> None:
         actor = self.serving.get(peer)
-        for call in self.outgoing.pause(actor, message.running) if actor is not None else ():
-            if call.cancelled:
-                self._tasks.interrupted(call, None, now, final=True)
+        if actor is not None:
+            for call in self.outgoing.pause(actor, message.running):
+                if call.cancelled:
+                    self._tasks.interrupted(call, None, now, final=True)
 
     def unresolved(self) -> list[Task]:
         """Return the pending calls, except those that are waiting for their arguments."""

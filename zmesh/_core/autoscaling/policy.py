@@ -187,16 +187,24 @@ def review(
         for_groups = [hosts_for(group, pool, members, coming, boot_s) for group in groups]
         for_stalls = _for_stalls(pool, hosts, stalls, boot_s, wall_s) - coming
         wanted = max([lacking, _hosts_for_work(pool, hosts, coming, members, work, boot_s), for_stalls, *for_groups])
+    pool = _order(dataclasses.replace(pool, hosts=[*hosts]), members, wanted, max_hosts, wall_s)
+    return dataclasses.replace(pool, stuck=pool.stuck or backing_off)
+
+
+def _order(pool: Pool, members: Sequence[Member], wanted: int, max_hosts: int, wall_s: int) -> Pool:
+    """Add up to `wanted` new hosts. The pool is stuck if it could not take another."""
+    hosts = [Host(*row) for row in pool.hosts]
     number, names = pool.number, [member.name for member in members]
-    free = [machine for machine in pool.places if machine not in [host.machine for host in hosts]]
-    room = min(max_hosts - len(hosts), len(free) if pool.places else max_hosts)
-    for _ in range(min(wanted, room)):
+    taken = [host.machine for host in hosts]
+    free = [machine for machine in pool.places if machine not in taken]
+    capacity = min(max_hosts - len(hosts), len(free) if pool.places else max_hosts)
+    for _ in range(min(wanted, capacity)):
         while f"{pool.name}-{number}" in names:
             number += 1
         hosts.append(Host(number, ORDERED, wall_s, machine=free.pop(0) if free else ""))
         number += 1
-    stuck = backing_off or len(hosts) >= max_hosts or bool(pool.places and not free)
-    return dataclasses.replace(pool, hosts=[*hosts], number=number, stuck=stuck)
+    is_full = len(hosts) >= max_hosts or bool(pool.places and not free)
+    return dataclasses.replace(pool, hosts=[*hosts], number=number, stuck=is_full)
 
 
 def _follow_members(pool: Pool, members: Sequence[Member], wall_s: int) -> Pool:
@@ -206,22 +214,17 @@ def _follow_members(pool: Pool, members: Sequence[Member], wall_s: int) -> Pool:
     hosts: list[Host] = []
     for host in (Host(*row) for row in pool.hosts):
         member = named.pop(f"{pool.name}-{host.number}", None)
-        is_alive = member is not None and member.alive
-        if host.state == ORDERED and is_alive:
-            took_s = float(max(0, wall_s - host.since_s))
-            pool = dataclasses.replace(
-                pool, came_s=0.7 * pool.came_s + 0.3 * took_s if pool.came_s else max(1.0, took_s)
-            )
+        if member is not None and member.alive:
+            if host.state == ORDERED:
+                pool = _after_boot(pool, float(max(0, wall_s - host.since_s)))
+            host = _as_member(host, member, wall_s)
         elif host.state == ORDERED and wall_s - host.since_s > LATE_FACTOR * pool.boot_s:
             pool = _after_failure(pool, host, wall_s)
             host = _stopping(host, wall_s)._replace(error=host.error or LATE)
-        elif host.state in (UP, LEAVING) and not is_alive and (member is None or member.dead_s > DEAD_S):
+        elif host.state in (UP, LEAVING) and (member is None or member.dead_s > DEAD_S):
             host = _stopping(host, wall_s)
-        elif host.state == UP and (host.error == NODE_DEAD or not is_alive):
-            host = host._replace(error="" if is_alive else NODE_DEAD)
-        # Mark a host that has joined as UP, even if it joined late and was about to be stopped.
-        if is_alive and member is not None and host.state in (ORDERED, STOPPING):
-            host = host._replace(state=UP, since_s=wall_s, node=member.node, error="", failures=0)
+        elif host.state == UP:
+            host = host._replace(error=NODE_DEAD)
         hosts.append(host)
     unlisted = [(number_in(pool, member, wall_s), member.node) for member in named.values() if member.alive]
     hosts += [Host(number, UP, wall_s, node) for number, node in unlisted if number is not None]
@@ -230,6 +233,21 @@ def _follow_members(pool: Pool, members: Sequence[Member], wall_s: int) -> Pool:
 
 def _stopping(host: Host, wall_s: int) -> Host:
     return host._replace(state=STOPPING, since_s=wall_s, failures=0)
+
+
+def _after_boot(pool: Pool, took_s: float) -> Pool:
+    """Update the estimate of how long a host takes to join."""
+    came_s = 0.7 * pool.came_s + 0.3 * took_s if pool.came_s else max(1.0, took_s)
+    return dataclasses.replace(pool, came_s=came_s)
+
+
+def _as_member(host: Host, member: Member, wall_s: int) -> Host:
+    """Update a host whose node is alive. It is UP even if it has joined late and was about to be stopped."""
+    if host.state in (ORDERED, STOPPING):
+        return host._replace(state=UP, since_s=wall_s, node=member.node, error="", failures=0)
+    if host.state == UP and host.error == NODE_DEAD:
+        return host._replace(error="")
+    return host
 
 
 def _after_failure(pool: Pool, host: Host, wall_s: int) -> Pool:

@@ -144,8 +144,9 @@ class GroupParticipant:
         held: Shape = {}
         for parts in self._reservations.values():
             for part in parts.values():
-                for shape in part.shapes.values() if part.coordinator == coordinator else ():
-                    add_to(held, shape)
+                if part.coordinator == coordinator:
+                    for shape in part.shapes.values():
+                        add_to(held, shape)
         return held
 
     def _give_up(self, part: Reservation, now: float) -> None:
@@ -224,10 +225,11 @@ class GroupParticipant:
         held: dict[tuple[bytes, int], bool] = {}
         for part in self._all():
             assert (part.state is WAITING) == ((part.group, part.epoch) in self._waiting)
-            for index in part.shapes if part.state is not WAITING else ():
-                assert (part.group, index) not in held, "a bundle is held once"
-                held[part.group, index] = True
-                assert self._resources.bundles[part.group, index].open == (part.state is COMMITTED)
+            if part.state is not WAITING:
+                for index in part.shapes:
+                    assert (part.group, index) not in held, "a bundle is held once"
+                    held[part.group, index] = True
+                    assert self._resources.bundles[part.group, index].open == (part.state is COMMITTED)
         assert len(held) == len(self._resources.bundles)
 
 

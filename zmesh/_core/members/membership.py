@@ -408,28 +408,36 @@ class Membership:
         self._suspicions.clear(row.node)
         self._sender.spread_row(_URGENCY[row.state], row, now)
         if row.alive:
-            if row.relay:
-                self.detector.watch_guest(row.node, now, ours=row.relay == self.me.node)
-            elif not was_alive:
-                self._newcomers.append(row.node)
-            if old is None or old.meta.get("key") != row.meta.get("key"):
-                self._suspicions.connecting(row.node, now)
-            if not was_alive:
-                self._anti_entropy.sync_soon(now)
-                self.loads.member_joined()
-            if old is None or not was_alive or (old.meta, old.address, old.state) != (row.meta, row.address, row.state):
-                self._effects.append(MemberUp(row))
+            self._on_alive(row, old, was_alive, now)
         elif was_alive:
-            self.view.drop(row.node)
-            self.view.fit(now)
-            self.detector.unwatch(row.node)
-            self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
-            if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
-                self._await_restart(row.address, now + self._limits.restart_s, now)
-            # This member may have relayed the traffic of guest nodes, which no other member monitors. Suspect those
-            # guests until they announce a new relay.
-            for guest in self.members.guests_of(row.node):
-                self._suspicions.accused(guest, self.me.node, 0, False, now)
+            self._on_gone(row, why, now)
+
+    def _on_alive(self, row: Row, old: Row | None, was_alive: bool, now: float) -> None:
+        """Act on the new row of a member that has joined, returned or changed."""
+        if row.relay:
+            self.detector.watch_guest(row.node, now, ours=row.relay == self.me.node)
+        elif not was_alive:
+            self._newcomers.append(row.node)
+        if old is None or old.meta.get("key") != row.meta.get("key"):
+            self._suspicions.connecting(row.node, now)
+        if not was_alive:
+            self._anti_entropy.sync_soon(now)
+            self.loads.member_joined()
+        if old is None or not was_alive or (old.meta, old.address, old.state) != (row.meta, row.address, row.state):
+            self._effects.append(MemberUp(row))
+
+    def _on_gone(self, row: Row, why: str, now: float) -> None:
+        """Act on the new row of a member that has died or left."""
+        self.view.drop(row.node)
+        self.view.fit(now)
+        self.detector.unwatch(row.node)
+        self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
+        if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
+            self._await_restart(row.address, now + self._limits.restart_s, now)
+        # This member may have relayed the traffic of guest nodes, which no other member monitors. Suspect those
+        # guests until they announce a new relay.
+        for guest in self.members.guests_of(row.node):
+            self._suspicions.accused(guest, self.me.node, 0, False, now)
 
     def _replace_at(self, row: Row, now: float) -> None:
         """If a new member has the same address as a known member, assume a restart and declare the old member dead."""

@@ -194,8 +194,9 @@ class Replicas:
     def freed(self, oid: ObjectID) -> None:
         """Drop the replicas of a freed object."""
         replicated = self._replicated.pop(oid, None)
-        for node in replicated.nodes if replicated is not None else ():
-            self._effects.append(Send(node_peer(node), DropReplica(oid)))
+        if replicated is not None:
+            for node in replicated.nodes:
+                self._effects.append(Send(node_peer(node), DropReplica(oid)))
 
     # Storing replicas.
 

@@ -158,8 +158,9 @@ class Matchmaking:
         demand.overrides = request.overrides
         demand.stalled_s, demand.actors, demand.avoid = request.stalled_s, request.actors, request.avoid
         demand.hosts, demand.has_new_hosts = dict(request.hosts), bool(request.hosts)
-        for worker in list(demand.attached.values()) if self._node in demand.avoid else ():
-            self.recall(worker)
+        if self._node in demand.avoid:
+            for worker in list(demand.attached.values()):
+                self.recall(worker)
         for peer, epoch in request.returned:
             self._take_back(demand.attached.get(peer), epoch, now)
         missing = self._resources.missing(demand.needs)
@@ -699,15 +700,16 @@ class Matchmaking:
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
         """Return an idle, compatible worker to reassign from another resource request of the same job, or None."""
         for other in self.demands.values():
-            for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
-                needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
-                if (
-                    worker.state is ATTACHED
-                    and _is_compatible(worker, demand)
-                    and needless
-                    and not (worker.is_waiting or self.executes(worker))
-                ):
-                    return worker
+            if other is not demand and other.job == demand.job:
+                for worker in other.attached.values():
+                    needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
+                    if (
+                        worker.state is ATTACHED
+                        and _is_compatible(worker, demand)
+                        and needless
+                        and not (worker.is_waiting or self.executes(worker))
+                    ):
+                        return worker
         return None
 
     def _detach(self, worker: Worker, demand: ClientDemand | None) -> None:

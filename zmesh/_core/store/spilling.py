@@ -674,9 +674,10 @@ class Spilling:
         if waited_s < DISK_HANGS_S:
             return
         nbytes = max(cell.nbytes for cell in self._cells.values() if cell.writing or cell.state is READING)
-        for number in list(self._waiters) if waited_s >= DISK_HANGS_S + nbytes / SLOW_DISK_BYTES_PER_S else ():
-            if (waiter := self._waiters.pop(number, None)) is not None:
-                waiter.then(SPILL, f"the spill directory has not completed a write for {waited_s:.0f} s")
+        if waited_s >= DISK_HANGS_S + nbytes / SLOW_DISK_BYTES_PER_S:
+            for number in list(self._waiters):
+                if (waiter := self._waiters.pop(number, None)) is not None:
+                    waiter.then(SPILL, f"the spill directory has not completed a write for {waited_s:.0f} s")
 
     def _maps_segments(self, number: int, waiter: _Waiter) -> bool:
         """Return whether the process behind a request for space has any segments mapped.

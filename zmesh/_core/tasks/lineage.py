@@ -170,23 +170,24 @@ class Lineage:
         else:
             _, nbytes, _, args_seq = args
         recipe.nbytes = RECIPE_BYTES + nbytes
-        for entry in inputs.held if inputs is not None else ():
-            if entry.seq == args_seq and not _is_borrowed(entry):
-                entry.refs += 1
-                recipe.large = entry
-            else:
-                recipe.nested.append(entry)
-        for entry in inputs.deps if inputs is not None else ():
-            parent = self._recipes.get(entry.seq)
-            if entry.status == INLINE:
-                recipe.deps.append(Entry(0, 0, INLINE, entry.value))
-                recipe.nbytes += len(entry.value)
-                recipe.nested += entry.share.inside if entry.share is not None else []
-            elif parent is not None and parent.entries.get(entry.index) is entry:
-                recipe.deps.append(RecipeResult(entry.seq, entry.index))
-                parent.children += 1
-            else:
-                recipe.deps.append(entry)
+        if inputs is not None:
+            for entry in inputs.held:
+                if entry.seq == args_seq and not _is_borrowed(entry):
+                    entry.refs += 1
+                    recipe.large = entry
+                else:
+                    recipe.nested.append(entry)
+            for entry in inputs.deps:
+                parent = self._recipes.get(entry.seq)
+                if entry.status == INLINE:
+                    recipe.deps.append(Entry(0, 0, INLINE, entry.value))
+                    recipe.nbytes += len(entry.value)
+                    recipe.nested += entry.share.inside if entry.share is not None else []
+                elif parent is not None and parent.entries.get(entry.index) is entry:
+                    recipe.deps.append(RecipeResult(entry.seq, entry.index))
+                    parent.children += 1
+                else:
+                    recipe.deps.append(entry)
         if inputs is not None and inputs.internal:
             # One that contains refs is not kept, because lineage must not keep actors alive.
             stored = [entry for entry in inputs.internal if entry.status == STORED]
@@ -523,11 +524,12 @@ class Lineage:
         tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
         inputs = task.inputs
         tickets = []
-        for entry in (*inputs.deps, *inputs.held) if inputs is not None else ():
-            if entry.status == STORED:
-                segment, _, producer = entry.value
-                if tried.pop(self._references.lend(entry), None) == (segment, producer):
-                    tickets.append(self._ticket(entry))
+        if inputs is not None:
+            for entry in (*inputs.deps, *inputs.held):
+                if entry.status == STORED:
+                    segment, _, producer = entry.value
+                    if tried.pop(self._references.lend(entry), None) == (segment, producer):
+                        tickets.append(self._ticket(entry))
         self._tasks.starved(task, tickets, now)
 
     def _ticket(self, entry: Entry) -> Entry:

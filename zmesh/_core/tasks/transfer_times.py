@@ -159,9 +159,10 @@ class TransferTimes:
                 copies.arriving.pop(host, None)
                 copies.used[host] = now
         # The task may or may not have read a nested ref. Such an object stays "arriving", so it attracts no tasks.
-        for entry in task.inputs.held if task.inputs is not None else ():
-            if entry.status == STORED and not is_on(entry, host, now):
-                _need_copies(entry).arriving[host] = now
+        if task.inputs is not None:
+            for entry in task.inputs.held:
+                if entry.status == STORED and not is_on(entry, host, now):
+                    _need_copies(entry).arriving[host] = now
 
     @staticmethod
     def waited(inputs: Sequence[Entry], seconds: float) -> None:

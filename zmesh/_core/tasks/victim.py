@@ -297,9 +297,10 @@ class Victim:
 
     def compare_hosts(self, thief: Thief, specs: Mapping[int, Spec], done: Done, now: float) -> None:
         """Compare a worker's run times with those on other hosts."""
-        for index, mean_s in done.timings if self._is_mesh else ():
-            if (spec := specs.get(index)) is not None and max(mean_s, spec.peak_s or 0.0) > GAIN_MIN_S / 2:
-                self.speeds.timed(spec, thief.host, mean_s, now)
+        if self._is_mesh:
+            for index, mean_s in done.timings:
+                if (spec := specs.get(index)) is not None and max(mean_s, spec.peak_s or 0.0) > GAIN_MIN_S / 2:
+                    self.speeds.timed(spec, thief.host, mean_s, now)
 
     def stored_result(self, thief: Thief, task: Task, now: float) -> None:
         """Record that a worker has stored a task's result, which this process may have begun to fetch."""
@@ -571,8 +572,9 @@ class Victim:
         while queue.anywhere.count and self.host_filter is not None:
             exclusions = (self.host_filter.excluded(task) for task in queue.anywhere.front())
             avoid = dict.fromkeys(next(exclusions), True)
-            for excluded in exclusions if avoid else ():
-                avoid = {host: True for host in excluded if host in avoid}
+            if avoid:
+                for excluded in exclusions:
+                    avoid = {host: True for host in excluded if host in avoid}
             idle_thieves, count = chain(queue.idle.values(), queue.idle_remote.values()), queue.count
             thief = next((idler for idler in idle_thieves if idler.host not in avoid), None)
             if thief is not None:
@@ -602,11 +604,12 @@ class Victim:
         declined: dict[NodeID, None] = {}
         self.placement.examined = 0
         delayed = self.placement.delayed_tasks(queue, now) if idle else []
-        for thief in idle if queue.count or delayed else ():
-            if thief.state is IDLE and thief.host not in declined and self.placement.examined < STEAL_INPUTS_MAX:
-                self.fill(thief, now)
-                if thief.state is IDLE and not self._recall_for(thief, delayed, now):
-                    declined[thief.host] = None
+        if queue.count or delayed:
+            for thief in idle:
+                if thief.state is IDLE and thief.host not in declined and self.placement.examined < STEAL_INPUTS_MAX:
+                    self.fill(thief, now)
+                    if thief.state is IDLE and not self._recall_for(thief, delayed, now):
+                        declined[thief.host] = None
         may_prefetch, queue.may_prefetch = queue.may_prefetch, False
         if may_prefetch and queue.busy_workers >= queue.request.workers_max:
             for thief in [

@@ -30,7 +30,8 @@ def _modules(distribution: packages.Distribution) -> list[str]:
         if (spec := importlib.util.find_spec(name)) is not None:
             paths += filter(os.path.exists, spec.submodule_search_locations or [spec.origin or ""])
     # An editable installation may name only the directory that it adds to the import path.
-    for directory in () if paths else packages.added_paths(distribution.path):
-        found = map(os.path.dirname, glob.glob(os.path.join(glob.escape(directory), "*", "__init__.py")))
-        paths += sorted(path for path in found if os.path.basename(path) not in _NOT_PACKAGES)
+    if not paths:
+        for directory in packages.added_paths(distribution.path):
+            found = map(os.path.dirname, glob.glob(os.path.join(glob.escape(directory), "*", "__init__.py")))
+            paths += sorted(path for path in found if os.path.basename(path) not in _NOT_PACKAGES)
     return paths

@@ -108,8 +108,7 @@ class Selection:
             if not (name.isidentifier() and is_text(name)) or name == "__pycache__" or entry.path == _ZMESH:
                 continue
             if dot and dot + suffix in all_suffixes():
-                is_sent = entry.path in self._files or (sends_all and self._add_file(entry.path, base))
-                if not is_sent and (suffix != "pyc" or f"{directory}/{name}.py" not in self._files):
+                if not self._add_module(entry.path, base, sends_all):
                     unsent[name] = unsent.get(name) or _unsent(entry.path)
             elif not dot and os.path.isdir(entry):
                 init = _unsent(f"{entry.path}/__init__.py")
@@ -122,6 +121,12 @@ class Selection:
     @property
     def _has_room(self) -> bool:
         return self._room_bytes > 0 and len(self._files) < FILES_MAX
+
+    def _add_module(self, path: str, base: str, sends_all: bool) -> bool:
+        """Add a module's file if all are wanted. Return whether it, or the source of its bytecode, is sent."""
+        if path in self._files or (sends_all and self._add_file(path, base)):
+            return True
+        return path.endswith(".pyc") and path.removesuffix("c") in self._files
 
     def _add_file(self, path: str, base: str) -> bool:
         is_imported = path in self._imported

@@ -129,10 +129,13 @@ class WorkerFiles:
                 if reason := self._layouts[top].why_omitted(original):
                     return f"{original} is not in the snapshot, because {reason}. {self._limit}"
                 states.append((original, snapshots.state_of(real, is_listed=was_opened)))
-        for path in self._ask_driver("compare", states) if states and not self.is_detached else ():
-            is_shared = self._share is not None and self._share.contains(path)
-            reason = "has changed since the snapshot was taken" if is_shared else "is outside the shared directories"
-            return f"{path} {reason}. {self._limit}"
+        if states and not self.is_detached:
+            for path in self._ask_driver("compare", states):
+                if self._share is not None and self._share.contains(path):
+                    reason = "has changed since the snapshot was taken"
+                else:
+                    reason = "is outside the shared directories"
+                return f"{path} {reason}. {self._limit}"
         return ""
 
     def shared_working_dir(self, path: str) -> str:

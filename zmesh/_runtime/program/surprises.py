@@ -60,12 +60,13 @@ def report_draws() -> None:
     """After a call, report the generators that have advanced. The driver warns if two copies of one state have."""
     global _calls
     _calls += 1
-    for entry in watched.copy() if _calls.bit_count() == 1 else ():  # so that an unused generator costs nothing
-        generator, before, text, key = entry
-        if _checksum(generator) != before:
-            with contextlib.suppress(ValueError):  # another thread was first
-                watched.remove(entry)
-                warn("program.random_generator", text, key=f"{key}.{before} {os.urandom(8).hex()}")
+    if _calls.bit_count() == 1:  # so that an unused generator costs nothing
+        for entry in watched.copy():
+            generator, before, text, key = entry
+            if _checksum(generator) != before:
+                with contextlib.suppress(ValueError):  # another thread was first
+                    watched.remove(entry)
+                    warn("program.random_generator", text, key=f"{key}.{before} {os.urandom(8).hex()}")
 
 
 def _checksum(generator: Any) -> int:

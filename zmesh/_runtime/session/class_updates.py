@@ -113,11 +113,15 @@ class ClassUpdates:
         if versions is not None:
             versions |= {group: digest for group, digest in inherited.items() if group is None or group.members()}
         if None in inherited:
-            changed, unchecked = sent.check_all({cls for group in digests for cls in group.members()})
-            if changed:
-                updates.append(self._update(changed))
-            if unchecked:
-                updates.append(self._update(dict.fromkeys(unchecked, b"large"), problem=_TOO_LARGE))
+            updates += self._for_unknown_classes(skipped={cls for group in digests for cls in group.members()})
+        return updates
+
+    def _for_unknown_classes(self, skipped: set[type[Any]]) -> list[Any]:
+        """Return the updates for a value that may contain any class that this process has sent."""
+        changed, unchecked = self.sent.check_all(skipped)
+        updates = [self._update(changed)] if changed else []
+        if unchecked:
+            updates.append(self._update(dict.fromkeys(unchecked, b"large"), problem=_TOO_LARGE))
         return updates
 
     def _forward(self, update: "ClassUpdate") -> Any:

@@ -138,21 +138,50 @@ class SentClasses:
         changed, large = {}, []
         for first in self._all.copy():
             self._check_if_small(first)
-            for cls in first.members() if first.has_changed or first.is_large else ():
-                if cls not in skipped:
-                    single = self._single[cls]
-                    if single is not first:
-                        self._check_if_small(single)
-                    if single.is_large:
-                        is_unchanged = first.digest and self.digest(first) and not first.has_changed
-                        if not is_unchanged:
-                            large.append(cls)
-                    elif single.has_changed:
-                        changed[cls] = single.digest or b""
+            if first.has_changed or first.is_large:
+                for cls in first.members():
+                    if cls not in skipped:
+                        single = self._single[cls]
+                        if single is not first:
+                            self._check_if_small(single)
+                        if single.is_large:
+                            is_unchanged = first.digest and self.digest(first) and not first.has_changed
+                            if not is_unchanged:
+                                large.append(cls)
+                        elif single.has_changed:
+                            changed[cls] = single.digest or b""
         return changed, large
 
     def _small_in(self, group: Group) -> list[type[Any]]:
         return [cls for cls in group.members() if not self._single[cls].is_large]
+
+    def _pickled_digest(self, group: Group, members: list[type[Any]], captured: CapturedGlobals) -> bytes:
+        """Pickle the classes, record their size in the group, and return their digest, or b"" if that fails."""
+        try:
+            parts = pickle_classes(members, captured)
+        except SerializationError:
+            captured.complete()
+            return b""
+        hasher = blake2b(digest_size=16)
+        for part in parts[:1] if captured.variables else parts:  # the versions in a pickle cover its buffers
+            hasher.update(part)
+        digest, nbytes = Digest(hasher.digest()), sum(map(len, parts))
+        digest.large = frozenset(_large_variables(captured))
+        group.is_large = group.is_large or nbytes > SMALL_BYTES_MAX or len(captured.refs) > SMALL_REFS_MAX
+        if group.digest is None:
+            self._new_bytes += nbytes
+            if nbytes <= CAPSULE_BYTES_MAX and not captured.refs:
+                self._recent.append(members)
+        return digest
+
+    def _update_related(self, group: Group, members: list[type[Any]], if_small: bool) -> None:
+        """Let the first groups of some classes see each version that is sent, even if the script reverts it."""
+        for cls in members:
+            first, single = self._first.get(cls, group), self._single[cls]
+            if first is not group and not first.has_changed and not (if_small and first.is_large):
+                self.digest(first, if_small=if_small)
+            if single is not group and first.has_changed and not single.has_changed:
+                self._check_if_small(single)
 
     def _check_if_small(self, group: Group) -> None:
         if not group.is_large:
@@ -179,32 +208,14 @@ class SentClasses:
                 group.is_large = True
                 return b""
             captured = CapturedGlobals(previous)
-            try:
-                parts, hasher = pickle_classes(members, captured), blake2b(digest_size=16)
-                for part in parts[:1] if captured.variables else parts:  # the versions in a pickle cover its buffers
-                    hasher.update(part)
-                digest, nbytes = Digest(hasher.digest()), sum(map(len, parts))
-                digest.large = frozenset(_large_variables(captured))
-                group.is_large = group.is_large or nbytes > SMALL_BYTES_MAX or len(captured.refs) > SMALL_REFS_MAX
-                if before is None:
-                    self._new_bytes += nbytes
-                    if nbytes <= CAPSULE_BYTES_MAX and not captured.refs:
-                        self._recent.append(members)
-            except SerializationError:
-                captured.complete()
-                digest = b""
+            digest = self._pickled_digest(group, members, captured)
         if before not in (None, digest):
             group.has_changed = True
         group.digest, group.captured = digest, captured
         if captured is not None:
             self.watch(group)
-        if digest != before:  # the first groups must see each version that is sent, even if the script reverts it
-            for cls in members:
-                first, single = self._first.get(cls, group), self._single[cls]
-                if first is not group and not first.has_changed and not (if_small and first.is_large):
-                    self.digest(first, if_small=if_small)
-                if single is not group and first.has_changed and not single.has_changed:
-                    self._check_if_small(single)
+        if digest != before:
+            self._update_related(group, members, if_small)
         return digest
 
     def watch(self, group: Group) -> None:

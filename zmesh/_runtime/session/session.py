@@ -224,23 +224,13 @@ class Session:
         pending = [entry for entry in entries if entry.status == PENDING]
         if len(pending) == 1 and len(entries) == 1 and timeout is None:
             self._wait_one(pending[0])
-        elif pending and len(entries) > 1 and len(self.core.victim.totals) > 1:
-            self._wait_and_fetch(entries, pending, timeout)
-        elif pending:
-            self.wait(pending, len(pending), timeout, first_error=True)
-        elif self.core.timers.next_deadline() is not None and monotonic() - self.reactor.last_pump > 0.1:
-            self.reactor.nudge()
+        else:
+            self._wait_all(entries, pending, timeout)
         if self.core.writers.unseen and not self._task_thread:
             self.output.flush_finished(deadline)
         value = self.values.read_only if read_only else self.values.read
         if len(entries) > 1 or timeout is not None:
-            for entry in pending:
-                if entry.status in (FAILED, ERROR):
-                    self._mark_retrieved(entries)
-                    value(entry)
-            late = [entry for entry in pending if entry.status == PENDING]
-            if late:
-                raise self._timeout_error(late, len(entries), timeout)
+            self._raise_if_cut_short(entries, pending, timeout, value)
         if len(self.core.victim.totals) > 1 or deadline is not None:
             self.values.localize(entries, deadline, reads_ahead=len(entries) == 1)
         try:
@@ -284,6 +274,27 @@ class Session:
             more = "" if ask else "; zmesh.explain(ref) may say more"
             text += f". Reason{' for the first' * (len(late) > 1)}: {self.waits_for(late[0], ask=ask)}{more}"
         return GetTimeoutError(text)
+
+    def _wait_all(self, entries: list[Entry], pending: list[Entry], timeout: float | None) -> None:
+        """Wait until all objects are ready, one has failed, or the time is up."""
+        if pending and len(entries) > 1 and len(self.core.victim.totals) > 1:
+            self._wait_and_fetch(entries, pending, timeout)
+        elif pending:
+            self.wait(pending, len(pending), timeout, first_error=True)
+        elif self.core.timers.next_deadline() is not None and monotonic() - self.reactor.last_pump > 0.1:
+            self.reactor.nudge()
+
+    def _raise_if_cut_short(
+        self, entries: list[Entry], pending: list[Entry], timeout: float | None, read: Callable[[Entry], Any]
+    ) -> None:
+        """Raise the error or the timeout that has ended a wait, if any."""
+        for entry in pending:
+            if entry.status in (FAILED, ERROR):
+                self._mark_retrieved(entries)
+                read(entry)
+        late = [entry for entry in pending if entry.status == PENDING]
+        if late:
+            raise self._timeout_error(late, len(entries), timeout)
 
     def _wait_one(self, entry: Entry) -> None:
         """Wait for one object without a timeout. This is the fast path for the most common case."""

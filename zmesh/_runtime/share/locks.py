@@ -28,7 +28,9 @@ class LockTable:
 
     def conflict(self, wanted: Lock) -> Lock | None:
         """Return a lock of another owner that prevents this one."""
-        for lock in self.locks if wanted.kind != UNLOCK else ():
+        if wanted.kind == UNLOCK:
+            return None
+        for lock in self.locks:
             if _overlap(lock, wanted) and not _same_owner(lock, wanted) and EXCLUSIVE_LOCK in (lock.kind, wanted.kind):
                 return lock
         return None

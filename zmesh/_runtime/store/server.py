@@ -554,13 +554,14 @@ class SegmentServer:
         The neighbours are the segments with the following IDs that have the same size and lie in the same file.
         """
         extents = {first: self._extent_of(first)}
-        for segment in range(first + 1, first + NEIGHBOURS_MAX) if self.accounting.has_plenty(0) else ():
-            if segment not in self._segments or self.accounting.state(segment) != RESIDENT:
-                break
-            extent = self._extent_of(segment)
-            if (extent.arena, extent.size) == (extents[first].arena, extents[first].size):
-                self.accounting.open(segment, peer, monotonic(), lambda failure, detail: None)
-                extents[segment] = extent
+        if self.accounting.has_plenty(0):
+            for segment in range(first + 1, first + NEIGHBOURS_MAX):
+                if segment not in self._segments or self.accounting.state(segment) != RESIDENT:
+                    break
+                extent = self._extent_of(segment)
+                if (extent.arena, extent.size) == (extents[first].arena, extents[first].size):
+                    self.accounting.open(segment, peer, monotonic(), lambda failure, detail: None)
+                    extents[segment] = extent
         return extents
 
     def _open(self, connection: _Connection, number: int, segment: int) -> None:

@@ -65,12 +65,14 @@ def resolve_lazy_imports(namespace: dict[str, Any], names: Collection[str], code
     for name in lazy:
         namespace[name] = namespace[name].resolve()
     modules = {namespace[name].__name__ for name in names if isinstance(namespace.get(name), types.ModuleType)}
-    for pending in list(vars(sys)["lazy_modules"]) if modules else ():
-        package, *path = pending.split(".")
-        if package in modules and path and (code is None or _mentions(code, path[0])):
-            with contextlib.suppress(AttributeError, ImportError):  # a task that needs the module will raise the error
-                functools.reduce(getattr, path, sys.modules.get(package))
-                lazy.append(pending)
+    if modules:
+        for pending in list(vars(sys)["lazy_modules"]):
+            package, *path = pending.split(".")
+            if package in modules and path and (code is None or _mentions(code, path[0])):
+                # A task that needs the module will raise the error.
+                with contextlib.suppress(AttributeError, ImportError):
+                    functools.reduce(getattr, path, sys.modules.get(package))
+                    lazy.append(pending)
     return bool(lazy)
 
 

@@ -103,15 +103,16 @@ class _Merge:
         for ours, theirs in itertools.product(own, versions.scopes_of(source.classes, source.tables)):
             is_global = type(ours.target) is dict  # a global that the other copy lacks stays; an attribute does not
             names = [name for name in theirs.table if name in ours.table] if is_global else ours.table | theirs.table
-            for name in names if ours.name == theirs.name and ours.table is not theirs.table else ():
-                _, new, offered = _entry(theirs, name)
-                if (is_global and new is UNDEFINED) or not self._yields(ours, name, offered.version):
-                    remaining.append((ours, theirs, name))
-                elif self._is_update and self._is_in_value(_identity_objects(ours.values.get(name))):
-                    shared.append(name)
-                else:
-                    self._take(ours, theirs, name)
-                    has_new_code |= has_new_classes or offered.fingerprint.has_code
+            if ours.name == theirs.name and ours.table is not theirs.table:
+                for name in names:
+                    _, new, offered = _entry(theirs, name)
+                    if (is_global and new is UNDEFINED) or not self._yields(ours, name, offered.version):
+                        remaining.append((ours, theirs, name))
+                    elif self._is_update and self._is_in_value(_identity_objects(ours.values.get(name))):
+                        shared.append(name)
+                    else:
+                        self._take(ours, theirs, name)
+                        has_new_code |= has_new_classes or offered.fingerprint.has_code
         for ours, theirs, name in remaining:
             self._reconcile(ours, theirs, name, has_new_code and not (self._is_pinned or self._is_private))
         return shared

@@ -128,9 +128,10 @@ def _names_in_module(module: str, *, of_classes: bool) -> dict[object, str]:
     names: dict[object, list[str]] = {}
     for name, cls in list(namespace.items()):
         body = type.__getattribute__(cls, "__dict__") if issubclass(type(cls), type) else {}
-        for attribute, value in list(body.items()) if body.get("__module__") == module else ():
-            if type(value) is object and not str(attribute)[:1].islower():
-                names.setdefault(value, []).append(f"{name}.{attribute}")
+        if body.get("__module__") == module:
+            for attribute, value in list(body.items()):
+                if type(value) is object and not str(attribute)[:1].islower():
+                    names.setdefault(value, []).append(f"{name}.{attribute}")
     return {sentinel: " ".join(aliases) for sentinel, aliases in names.items()}
 
 

@@ -96,9 +96,8 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
             )
         return None
     agents, policies = possible_agents(env), options["policies"] or [DEFAULT_POLICY]
-    names = (
-        sorted(policies) if isinstance(policies, set | frozenset) else list(policies)
-    )  # the order determines the seeds
+    # The order determines the seeds.
+    names = sorted(policies) if isinstance(policies, set | frozenset) else list(policies)
     for name in options["policies_to_train"] or ():
         if name not in names:
             raise ConfigError(f"policies_to_train contains the unknown policy {name!r}; the policies are {names}")
@@ -109,8 +108,13 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
     if isinstance(function, StoredMapping):
         stored = function.policy_agents
         return {name: tuple(agent for agent in agents if str(agent) in stored.get(name, ())) for name in names}
+    return _probe_mapping(function, names, agents, _has_uniform_spaces(env))
+
+
+def _probe_mapping(function: Any, names: list[str], agents: tuple[Any, ...], is_uniform: bool) -> PolicyAgents:
+    """Return the agents that `policy_mapping_fn` assigns to each policy in empty episodes."""
     seen: dict[str, dict[Any, None]] = {name: {} for name in names}
-    rng, is_uniform = np.random.default_rng(0), _has_uniform_spaces(env)
+    rng = np.random.default_rng(0)
     mapping = PolicyMapping(function, names)
     for count in range(PROBED_EPISODES_MAX):
         if count >= PROBED_EPISODES and (is_uniform or all(seen.values())):

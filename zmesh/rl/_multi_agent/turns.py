@@ -52,10 +52,13 @@ class Turns:
         # An environment that reports "__all__" may still add agents after all current ones have finished.
         has_flag = ALL in terminated or ALL in truncated
         self.is_over = ends_all or (not self._live and (not has_flag or self._finished.issuperset(self._possible)))
+        self._count_idle_step()
+        return ended
+
+    def _count_idle_step(self) -> None:
         self._idle_steps = 0 if self.acting or self.is_over else self._idle_steps + 1
         if self._idle_steps == IDLE_STEPS_MAX:
             raise EnvError(
                 f"no unfinished agent has received an observation for {IDLE_STEPS_MAX:,} steps. To end the episode, "
                 'set terminateds["__all__"]'
             )
-        return ended

@@ -178,9 +178,10 @@ class BackupManager:
     def read(self) -> list[tuple[bytes, Checkpoints]]:
         """Return the contents of the backups left by an earlier driver."""
         backups = []
-        for name in self._names() if self.hosts > 1 else ():
-            with contextlib.suppress(MeshError):
-                backups.append(api.get(get_actor(name).read.remote(), timeout=REPLY_TIMEOUT_S))
+        if self.hosts > 1:
+            for name in self._names():
+                with contextlib.suppress(MeshError):
+                    backups.append(api.get(get_actor(name).read.remote(), timeout=REPLY_TIMEOUT_S))
         return [(content, checkpoints) for content, checkpoints in backups if content]
 
     def write(self, statements: list[Statement], checkpoints: Checkpoints) -> None:
@@ -252,6 +253,7 @@ class BackupManager:
                 kill(api.get(ref, timeout=REPLY_TIMEOUT_S))
         for backup in self._actors.values():
             kill(backup)
-        for name in self._names() if self.hosts > 1 else ():
-            if name not in self._actors:
-                _kill_stale(name)
+        if self.hosts > 1:
+            for name in self._names():
+                if name not in self._actors:
+                    _kill_stale(name)

@@ -200,21 +200,22 @@ class StudyDB:
                 copies = []
             if remote_copy:
                 copies.append((remote_copy, {}))
-            for content, checkpoints in [] if is_new else copies:
-                # SQLite's file header has `application_id` at offset 68 and `user_version` at offset 60.
-                version = tuple(int.from_bytes(content[offset : offset + 4]) for offset in (68, 60))
-                if version > local_version or (version == local_version and _is_ahead(content, connection)):
-                    with contextlib.closing(connection):
-                        check_copy(content, f"another host's copy of {path}")
-                        if any(local_version):
-                            _move_superseded_checkpoints(self.folder, connection, content)
-                    _replace_database(path, content)
-                    connection, local_version = connect(path), version
-                if version == local_version:
-                    for trial, kept in checkpoints.items():
-                        self._remote_checkpoints |= {
-                            (trial, iteration): checkpoint for iteration, checkpoint in kept.items()
-                        }
+            if not is_new:
+                for content, checkpoints in copies:
+                    # SQLite's file header has `application_id` at offset 68 and `user_version` at offset 60.
+                    version = tuple(int.from_bytes(content[offset : offset + 4]) for offset in (68, 60))
+                    if version > local_version or (version == local_version and _is_ahead(content, connection)):
+                        with contextlib.closing(connection):
+                            check_copy(content, f"another host's copy of {path}")
+                            if any(local_version):
+                                _move_superseded_checkpoints(self.folder, connection, content)
+                        _replace_database(path, content)
+                        connection, local_version = connect(path), version
+                    if version == local_version:
+                        for trial, kept in checkpoints.items():
+                            self._remote_checkpoints |= {
+                                (trial, iteration): checkpoint for iteration, checkpoint in kept.items()
+                            }
         except sqlite3.Error as error:  # for example, the disk is full
             if has_history:  # starting afresh would replace its checkpoints
                 raise ConfigError(f"cannot open {path} to resume the run: {error}") from error
@@ -546,23 +547,28 @@ class StudyDB:
             self.save([trial], self._goals)
         elif self._backups is not None:  # the backups must reference the objects before the driver releases them
             self._backups.write([], {trial.number: _backup_checkpoints(trial)})
-        for report in paths.keys() - retained if failure is None else ():
-            del paths[report]
-            changes.append((None, trial.number, *report))
+        if failure is None:
+            for report in paths.keys() - retained:
+                del paths[report]
+                changes.append((None, trial.number, *report))
         update = "update report set checkpoint = ? where trial = ? and iteration = ? and timestamp = ?"
         is_recorded = self._write([(update, changes), (_ADD_LISTING, listings)])
         self._uploaded_at = min(self._uploaded_at, time.monotonic() - CHECKPOINT_INTERVAL_S + UPLOAD_DELAY_S)
-        for checkpoint, _ in kept if last else ():
-            checkpoint.release()
+        if last:
+            for checkpoint, _ in kept:
+                checkpoint.release()
         if isinstance(failure, OSError):
             raise failure
         if is_recorded and failure is None:
-            wanted = {folder_name(iteration) for iteration, _ in retained}
-            dropped = [name for name in os.listdir(folder) if name not in wanted and is_checkpoint_folder(name)]
-            if dropped:
-                self._sync(folder, wanted)
-            for name in dropped:
-                self._remove(os.path.join(folder, name))
+            self._remove_checkpoints(folder, wanted={folder_name(iteration) for iteration, _ in retained})
+
+    def _remove_checkpoints(self, folder: str, wanted: set[str]) -> None:
+        """Delete a trial's other checkpoints, once the wanted ones are durable."""
+        dropped = [name for name in os.listdir(folder) if name not in wanted and is_checkpoint_folder(name)]
+        if dropped:
+            self._sync(folder, wanted)
+        for name in dropped:
+            self._remove(os.path.join(folder, name))
 
     def _sync(self, folder: str, names: set[str]) -> None:
         """Wait until these checkpoints of a trial's folder, and their records, would survive a power failure."""

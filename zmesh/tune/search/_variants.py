@@ -130,8 +130,9 @@ def _fill(tree: Any, path: tuple[Any, ...], rng: random.Random, functions: list[
         return {key: _fill(value, (*path, key), rng, functions) for key, value in tree.items()}
     if type(tree) in (list, tuple):
         return type(tree)([_fill(value, (*path, index), rng, functions) for index, value in enumerate(tree)])
-    for inner, part in list(parts(tree)) if isinstance(tree, dict | list | tuple) else ():  # such as an OrderedDict
-        tree = replaced(tree, inner, _fill(part, (*path, *inner), rng, functions))
+    if isinstance(tree, dict | list | tuple):  # such as an OrderedDict
+        for inner, part in list(parts(tree)):
+            tree = replaced(tree, inner, _fill(part, (*path, *inner), rng, functions))
     return tree
 
 

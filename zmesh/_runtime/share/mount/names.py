@@ -328,8 +328,9 @@ class Names:
 
     def _attach(self, node: Node | None) -> None:
         """Keep the open files of a node that is about to lose its name."""
-        for file in node.files.values() if node is not None else ():
-            file.attach(self._calls)
+        if node is not None:
+            for file in node.files.values():
+                file.attach(self._calls)
 
     def _take_name(self, parent: Node, name: bytes, reply: Future | None) -> Node | None:
         node = self._nodes.detach(parent, name)
