@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+from collections import Counter
 from datetime import timedelta
 from typing import Any
 
@@ -69,23 +70,8 @@ def _resource_lines(report: dict[str, Any]) -> list[str]:
 
 
 def _work_lines(report: dict[str, Any]) -> list[str]:
-    states: dict[str, int] = {}
-    workers = [worker for worker in report["workers"] if not worker.get("internal")]
-    for worker in workers:
-        states[worker["state"]] = states.get(worker["state"], 0) + 1
-    busy = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
-    lines = [f"  {'workers':10} {busy}"]
-    lines += [f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in workers]
-    demands = report["demands"]
-    queue = f"{len(demands)} kind(s) of work" if demands else "empty"
-    lines.append(f"  {'queue':10} {queue}")
-    for demand in demands:
-        shape = ", ".join(f"{resource} {amount:g}" for resource, amount in demand["shape"].items()) or "no resources"
-        why = f": {demand['waits_for']}" if demand.get("waits_for") else ""
-        count = f"{demand['attached']} of {demand['workers']} workers" if demand["workers"] else "workers kept"
-        lines.append(f"    {count} for {shape}{why}")
-    detached = report.get("detached") or []
-    if detached:
+    lines = [*_worker_lines(report["workers"]), *_queue_lines(report["demands"])]
+    if detached := report.get("detached"):
         lines.append(f"  {'detached':10} {len(detached)} actor(s)")
         lines += [f"    {one['name']}  {one['class_name']}  {one['state']}" for one in detached]
     if services := report.get("services"):
@@ -93,9 +79,26 @@ def _work_lines(report: dict[str, Any]) -> list[str]:
     groups = [one for one in (report.get("placement_groups") or {}).values() if one["state"] != "REMOVED"]
     if groups:
         lines.append(f"  {'groups':10} {len(groups)} placement group(s)")
-        lines += [
-            f"    {one['name'] or one['placement_group_id']}  {one['strategy']}  {one['state']}" for one in groups
-        ]
+        for group in groups:
+            lines.append(f"    {group['name'] or group['placement_group_id']}  {group['strategy']}  {group['state']}")
+    return lines
+
+
+def _worker_lines(workers: list[dict[str, Any]]) -> list[str]:
+    workers = [worker for worker in workers if not worker.get("internal")]
+    states = Counter(worker["state"] for worker in workers)
+    busy = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
+    return [f"  {'workers':10} {busy}", *(f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in workers)]
+
+
+def _queue_lines(demands: list[dict[str, Any]]) -> list[str]:
+    queue = f"{len(demands)} kind(s) of work" if demands else "empty"
+    lines = [f"  {'queue':10} {queue}"]
+    for demand in demands:
+        shape = ", ".join(f"{resource} {amount:g}" for resource, amount in demand["shape"].items()) or "no resources"
+        why = f": {demand['waits_for']}" if demand.get("waits_for") else ""
+        count = f"{demand['attached']} of {demand['workers']} workers" if demand["workers"] else "workers kept"
+        lines.append(f"    {count} for {shape}{why}")
     return lines
 
 

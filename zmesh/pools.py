@@ -114,11 +114,7 @@ def _change(settings: dict[str, Any], node: str) -> dict[str, Any]:
 
 def _checked(given: dict[str, Any]) -> dict[str, Any]:
     """Validate the settings of a pool, and return them as the fields of a PoolRequest."""
-    for key, value in given.items():
-        if key not in _KEYS:
-            raise ConfigError(f"unknown pool setting {key!r}: the settings are {', '.join(_KEYS)}")
-        if not isinstance(value, _KEYS[key]) or isinstance(value, bool):  # type: ignore[arg-type]
-            raise ConfigError(f"the pool setting {key} must be {_TYPE_NAMES[_KEYS[key]]}; got {value!r}")
+    _check_types(given)
     given = _with_commands(given)
     missing = [key for key in _NEEDED if not given.get(key)]
     if missing:
@@ -135,13 +131,10 @@ def _checked(given: dict[str, Any]) -> dict[str, Any]:
             f"a pool's limits must satisfy 0 <= min <= max <= {_HOSTS_MAX:,}; got min {least} and max {most}"
         )
     resources = given["resources"]
-    if not all(type(amount) in (int, float) and 0 <= amount < 1e12 for amount in resources.values()):
-        raise ConfigError(f"a pool's resources must be non-negative numbers, such as {{CPU = 16}}; got {resources!r}")
+    _check_resources(resources)
     for key in ("boot_s", "idle_s"):
         if not 0 <= given.get(key, 0) <= _SECONDS_MAX:
             raise ConfigError(f"a pool's {key} must be between 0 and {_SECONDS_MAX:,} seconds; got {given[key]!r}")
-    if any(is_constraint(name) for name in resources):
-        raise ConfigError("a pool's resources must not be constraints")
     if "{host}" in given["start"] + given["stop"] and not hosts:
         raise ConfigError("the pool's commands use {host}: set `hosts` to the list of its values")
     return {
@@ -156,6 +149,21 @@ def _checked(given: dict[str, Any]) -> dict[str, Any]:
         "where": [(str(label), str(value)) for label, value in given.get("where", {}).items()],
         "places": [str(host) for host in hosts],
     }
+
+
+def _check_types(given: dict[str, Any]) -> None:
+    for key, value in given.items():
+        if key not in _KEYS:
+            raise ConfigError(f"unknown pool setting {key!r}: the settings are {', '.join(_KEYS)}")
+        if not isinstance(value, _KEYS[key]) or isinstance(value, bool):  # type: ignore[arg-type]
+            raise ConfigError(f"the pool setting {key} must be {_TYPE_NAMES[_KEYS[key]]}; got {value!r}")
+
+
+def _check_resources(resources: dict[str, Any]) -> None:
+    if not all(type(amount) in (int, float) and 0 <= amount < 1e12 for amount in resources.values()):
+        raise ConfigError(f"a pool's resources must be non-negative numbers, such as {{CPU = 16}}; got {resources!r}")
+    if any(is_constraint(name) for name in resources):
+        raise ConfigError("a pool's resources must not be constraints")
 
 
 def _with_commands(given: dict[str, Any]) -> dict[str, Any]:

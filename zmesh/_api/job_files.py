@@ -16,7 +16,7 @@ from zmesh._runtime.files.jobs import fencing as fencing
 from zmesh._runtime.files.jobs import launcher as launcher
 from zmesh._runtime.files.jobs import manifest as manifest
 from zmesh._runtime.files.jobs.placing import Download as Download
-from zmesh._runtime.files.jobs.selection import Selection
+from zmesh._runtime.files.jobs.selection import Selection as Selection
 from zmesh._runtime.files.leftovers import list_leftovers as list_leftovers
 from zmesh._runtime.files.leftovers import remove_leftovers as remove_leftovers
 from zmesh._runtime.host import rundir

@@ -61,12 +61,7 @@ def prepare(
     if unsent := [directory.path for directory in lacking if directory.state == IN_PLACE]:
         raise MeshError(f"its host lacks {unsent[0]}, which was not uploaded since all hosts had it. Submit it again")
 
-    if upload.manifest is not None:
-        manifest = hosts.gather_manifest(node, upload.manifest)
-    elif upload.is_packaged:
-        manifest = {root: job_files.copies.entries_of_package(order.package or b"", root)}
-    else:
-        manifest = {}
+    manifest = _manifest_of(order, upload, node)
     sent = [directory.path for directory in lacking if directory.state == SENT]
     entries = [entry for path in sent for entry in manifest[path]]
     ability = cluster.status()["mounts"]
@@ -97,6 +92,15 @@ def prepare(
         return launch._replace(refusals=fence())
     limit = f"A job on {os.uname().nodename} can use only relative paths, because {''.join(ability[1:])}"
     return launch._replace(refusals=fence(moved, limit))
+
+
+def _manifest_of(order: Order, upload: Upload, node: str) -> job_files.manifest.Manifest:
+    """Return the entries of each directory that was sent."""
+    if upload.manifest is not None:
+        return hosts.gather_manifest(node, upload.manifest)
+    if upload.is_packaged:
+        return {upload.root: job_files.copies.entries_of_package(order.package or b"", upload.root)}
+    return {}
 
 
 def _is_here(directory: Directory) -> bool:

@@ -58,32 +58,19 @@ def fetch(
         MeshError: The download has failed. The files stay on their host.
     """
     managers, names = all_managers(node)
-    outcomes, errors = hosts.ask(managers, job_files.copies.find, job_id, timeout_s=None)
-    found = [(one, outcome) for one, outcome in outcomes.items() if outcome and attempt in (None, outcome.attempt)]
-    if not found and node and node not in outcomes:
-        raise MeshError(f"the job's files stay on its host, which does not respond: {errors.get(node, 'it is down')}")
-    if not found:
+    if (newest := _newest_copy(managers, job_id, node, attempt)) is None:
         return None
-    source, outcome = max(found, key=lambda pair: pair[1].attempt)
+    source, outcome = newest
     outcome = outcome._replace(tops=_trusted(outcome.tops, upload))
     location = f"the job's files stay in {names[source]}:{outcome.copy}"
     if unreadable := [change.name for change in outcome.changes if change.kind is Kind.UNREADABLE]:
         raise MeshError(f"{location}, because {some(unreadable)} cannot be read")
 
-    def start(batch: list[tuple[Change, int, int]]) -> Any:
-        parts = [(change.name, change.metadata, offset, length) for change, offset, length in batch]
-        return managers[source].call.remote(job_files.copies.read, outcome.copy, parts)
-
     root = outcome.root if os.path.isdir(outcome.root) else os.getcwd()
-    files = [change for change in outcome.changes if change.kind is Kind.FILE]
     try:
         with contextlib.ExitStack() as cleanup:
             download = job_files.Download(outcome, root, cleanup)
-            with progress(f"downloading {plural(len(files), 'file')}", sum(one.metadata.size for one in files)) as step:
-                for batch, contents in hosts.in_batches(_parts(files), lambda part: part[2], start):
-                    for (change, _, length), data in zip(batch, contents, strict=True):
-                        download.append(change, data)
-                        step(length)
+            _download_files(managers[source], outcome, download, progress)
             with download.alone():
                 if obstacles := list(download.obstacles()):
                     directory = download.set_aside(quote(job_id, safe=""))
@@ -97,6 +84,34 @@ def fetch(
     written = [os.path.join(outcome.base, change.name) for change in outcome.changes if change.holds_data]
     deleted = [os.path.join(outcome.base, one.name) for one in outcome.changes if one.kind is Kind.DELETED and one.sent]
     return Fetched(outcome.attempt, directory, obstacles, written, deleted)
+
+
+def _download_files(
+    manager: Any, outcome: job_files.copies.Outcome, download: job_files.Download, progress: hosts.Progress
+) -> None:
+    """Pass the contents of the changed files to a download."""
+
+    def start(batch: list[tuple[Change, int, int]]) -> Any:
+        parts = [(change.name, change.metadata, offset, length) for change, offset, length in batch]
+        return manager.call.remote(job_files.copies.read, outcome.copy, parts)
+
+    files = [change for change in outcome.changes if change.kind is Kind.FILE]
+    with progress(f"downloading {plural(len(files), 'file')}", sum(one.metadata.size for one in files)) as step:
+        for batch, contents in hosts.in_batches(_parts(files), lambda part: part[2], start):
+            for (change, _, length), data in zip(batch, contents, strict=True):
+                download.append(change, data)
+                step(length)
+
+
+def _newest_copy(
+    managers: dict[str, Any], job_id: str, node: str, attempt: int | None
+) -> tuple[str, job_files.copies.Outcome] | None:
+    """Return the node and outcome of the newest attempt that is left. See `fetch`."""
+    outcomes, errors = hosts.ask(managers, job_files.copies.find, job_id, timeout_s=None)
+    found = [(one, outcome) for one, outcome in outcomes.items() if outcome and attempt in (None, outcome.attempt)]
+    if not found and node and node not in outcomes:
+        raise MeshError(f"the job's files stay on its host, which does not respond: {errors.get(node, 'it is down')}")
+    return max(found, key=lambda pair: pair[1].attempt, default=None)
 
 
 def _trusted(tops: Iterable[str], upload: Upload | None) -> dict[str, bool]:

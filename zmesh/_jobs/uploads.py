@@ -33,6 +33,44 @@ def upload(
         ConfigError: A directory is invalid or unreadable, or the files do not fit on any host.
         MeshError: No host has accepted them.
     """
+    root, share, paths = _directories_of(project, further)
+    members = {node: member for node, member in hosts.live_members().items() if node in nodes}
+    managers = hosts.connect(ranked(order.id, members), functools.partial(ensure_manager, timeout_s=START_TIMEOUT_S))
+    before = [stamps.stamp(path) for path in paths]
+    seen, errors = hosts.ask(managers, _read_stamps, paths)
+    if not seen:
+        raise MeshError(f"no host accepted the job: {next(iter(errors.values()), 'none can start a job manager')}")
+    managers = {node: managers[node] for node in seen}
+    names = {node: members[node]["host"] for node in managers}
+    able = [node for node in managers if _can_run(order, members[node]["total"])]
+
+    has_pool, directories = internal.planned_pool_cpus() > 0, []
+    for index, (path, stamp) in enumerate(zip(paths, before, strict=True)):
+        having = _hosts_with(path, stamp, {node: seen[node][index] for node in seen})
+        is_copy_wanted = project is not None and path == root
+        is_on_later_hosts = not has_pool or job_files.is_on_network(path)
+        if not share.contains(path):
+            state = EMPTY
+        elif able and set(able) <= set(having) and is_on_later_hosts and not is_copy_wanted:
+            state = IN_PLACE
+        else:
+            state = SENT
+        host_names = [names[node] for node in having]
+        is_named = any(job_files.is_below(path, named) for named in share.named)
+        directories.append(Directory(path, state, is_named, () if is_copy_wanted else stamp[1:], host_names))
+
+    description = Upload(
+        root, list(share.named), directories, dict(share.aliases), fence=job_files.fencing.describe(share)
+    )
+    if not (sent := [directory for directory in directories if directory.state == SENT]):
+        return description
+    selection = job_files.select(share, [directory.path for directory in sent], paths)
+    manifest, unfit = _send_files(selection, sent, managers, names, able or list(managers), progress)
+    return description._replace(manifest=manifest, unfit=unfit)
+
+
+def _directories_of(project: str | None, further: Sequence[str]) -> tuple[str, job_files.Share, list[str]]:
+    """Return the directory in which a job runs, what it would share, and the paths of all its directories."""
     if project is not None and not os.path.isdir(project):
         raise ConfigError(f"the working_dir of a job must be a directory; got {project}")
     root = os.path.realpath(os.curdir if project is None else project)
@@ -42,48 +80,36 @@ def upload(
     paths = [*share.roots]
     if not share.contains(root) or (project is not None and root not in paths):
         paths.append(root)
+    return root, share, paths
 
-    members = {node: member for node, member in hosts.live_members().items() if node in nodes}
-    managers = hosts.connect(ranked(order.id, members), functools.partial(ensure_manager, timeout_s=START_TIMEOUT_S))
-    before = [stamps.stamp(path) for path in paths]
-    seen, errors = hosts.ask(managers, _read_stamps, paths)
-    if not seen:
-        raise MeshError(f"no host accepted the job: {next(iter(errors.values()), 'none can start a job manager')}")
-    managers = {node: managers[node] for node in seen}
-    able = [node for node in managers if _can_run(order, members[node]["total"])]
 
-    has_pool, directories = internal.planned_pool_cpus() > 0, []
-    for index, (path, stamp) in enumerate(zip(paths, before, strict=True)):
-        # Hosts from one image have equal inode numbers, but not a ctime from just now.
-        now = stamps.read(path)
-        having = [node for node in seen if stamps.matches(stamp, seen[node][index])]
-        having = [node for node in having if stamps.matches(seen[node][index], now)]
-        is_copy_wanted = project is not None and path == root
-        is_on_later_hosts = not has_pool or job_files.is_on_network(path)
-        if not share.contains(path):
-            state = EMPTY
-        elif able and set(able) <= set(having) and is_on_later_hosts and not is_copy_wanted:
-            state = IN_PLACE
-        else:
-            state = SENT
-        names = [members[node]["host"] for node in having]
-        is_named = any(job_files.is_below(path, named) for named in share.named)
-        directories.append(Directory(path, state, is_named, () if is_copy_wanted else stamp[1:], names))
+def _hosts_with(path: str, stamp: stamps.Stamp, seen: dict[str, stamps.Stamp]) -> list[str]:
+    """Return the nodes that have this very directory, given its stamp and what each has read since."""
+    # Hosts from one image have equal inode numbers, but not a ctime from just now.
+    now = stamps.read(path)
+    return [node for node, theirs in seen.items() if stamps.matches(stamp, theirs) and stamps.matches(theirs, now)]
 
-    description = Upload(
-        root, list(share.named), directories, dict(share.aliases), fence=job_files.fencing.describe(share)
-    )
-    if not (sent := [directory for directory in directories if directory.state == SENT]):
-        return description
-    selection = job_files.select(share, [directory.path for directory in sent], paths)
+
+def _send_files(
+    selection: job_files.Selection,
+    sent: list[Directory],
+    managers: dict[str, Any],
+    names: dict[str, str],
+    candidates: list[str],
+    progress: hosts.Progress,
+) -> tuple[Chunk, list[str]]:
+    """Store the selected files on some hosts. Return their manifest, and the hosts that lack the space to run the job.
+
+    Args:
+        names: The host name of each node.
+        candidates: The nodes that could run the job, of which one must have the space.
+    """
     size = sum(selection.sizes.values())
-    copy_sizes = {
-        node: size * any(members[node]["host"] not in one.hosts or not one.stamp for one in sent) for node in managers
-    }
-    candidates = able or list(managers)
+    copy_sizes = {node: size * any(names[node] not in one.hosts or not one.stamp for one in sent) for node in managers}
+    candidate_names = {node: names[node] for node in candidates}
 
     capacities, errors = hosts.ask(managers, functools.partial(job_files.chunks.capacity, keeps_recent=False))
-    _check_fit(selection.sizes, copy_sizes, capacities, {node: members[node]["host"] for node in candidates}, errors)
+    _check_fit(selection.sizes, copy_sizes, capacities, candidate_names, errors)
     with progress(f"reading {plural(len(selection.sizes), 'file')} of {some(one.path for one in sent)}", size) as step:
         manifest, chunks = selection.describe(step)
     chunks.append(manifest)
@@ -92,20 +118,32 @@ def upload(
     lacking = {node: missing for node, (missing, _) in inventories.items()}
     capacities = {node: capacity for node, (_, capacity) in inventories.items()}
     needed = {node: hosts.size_of(lacking[node]) + copy_sizes[node] for node in lacking}
-    _check_fit(selection.sizes, needed, capacities, {node: members[node]["host"] for node in candidates}, errors)
+    _check_fit(selection.sizes, needed, capacities, candidate_names, errors)
     keepers = [node for node in lacking if hosts.size_of(lacking[node]) <= capacities[node]][:COPIES]
 
+    _send_chunks(selection, chunks, lacking, {node: managers[node] for node in keepers}, progress)
+    return manifest, [node for node in needed if needed[node] > capacities[node]]
+
+
+def _send_chunks(
+    selection: job_files.Selection,
+    chunks: list[Chunk],
+    lacking: dict[str, set[Chunk]],
+    keepers: dict[str, Any],
+    progress: hosts.Progress,
+) -> None:
+    """Upload the chunks that no host has to the first keeper, and have all keepers gather the rest."""
+    first, *others = keepers
     everywhere_missing = set.intersection(*lacking.values())
     new = [chunk for chunk in chunks if chunk in everywhere_missing]
     with progress("uploading", hosts.size_of(new)) as step:
-        hosts.store(managers[keepers[0]], new, lambda batch: [selection.read(chunk) for chunk in batch], step)
-    lacking[keepers[0]] -= everywhere_missing
+        hosts.store(keepers[first], new, lambda batch: [selection.read(chunk) for chunk in batch], step)
+    lacking[first] -= everywhere_missing
     with progress("copying between hosts", sum(hosts.size_of(lacking[node]) for node in keepers)) as step:
-        hosts.gather(managers[keepers[0]], chunks, step)
-        for node in keepers[1:]:
+        hosts.gather(keepers[first], chunks, step)
+        for node in others:
             with contextlib.suppress(MeshError):  # its manager tries again once it holds the record
-                hosts.gather(managers[node], chunks, step)
-    return description._replace(manifest=manifest, unfit=[node for node in needed if needed[node] > capacities[node]])
+                hosts.gather(keepers[node], chunks, step)
 
 
 def _can_run(order: Order, total: Mapping[str, float]) -> bool:

@@ -230,28 +230,34 @@ class ReplicatedTable[R: ReplicatedRecord]:
         for record_id in sorted(self.records, key=lambda record_id: self.records[record_id].order.submitted_s):
             self._lead(record_id, members, free, now)
             record = self.records[record_id]
-            run = record.run
             if record.node == self._me and not record.is_finished:
-                if run in local_runs:
-                    actions.stop += [run] if record.stop else []
-                elif self._me in self._leaving:
-                    self._restart_or_fail(record, "its host left", now, moved=1)
-                elif record.started_s and run not in self._announced_starts:
-                    self._restart_or_fail(record, "its supervisor process was killed", now)
-                elif record.stop:
-                    self._cancel(record, now)
-                elif self._is_acknowledged(record, members):
-                    # The start time is replicated before the run starts. If this actor is killed, its successor
-                    # therefore treats the attempt as lost, and cannot run it a second time.
-                    if run in self._announced_starts:
-                        self._announced_starts.remove(run)
-                        actions.start.append(record)
-                    else:
-                        self._announced_starts.add(run)
-                        self.records[record_id] = record.changed(started_s=now)
+                self._advance_own(record, members, actions, now, is_running=record.run in local_runs)
             self._replicate(record_id, members, actions)
         actions.kill = [run for run in local_runs if not self._is_current(run)]
         return actions
+
+    def _advance_own(
+        self, record: R, members: Mapping[str, Member], actions: Actions[R], now: float, *, is_running: bool
+    ) -> None:
+        """Start, stop or give up an attempt that is assigned to this host."""
+        run = record.run
+        if is_running:
+            actions.stop += [run] if record.stop else []
+        elif self._me in self._leaving:
+            self._restart_or_fail(record, "its host left", now, moved=1)
+        elif record.started_s and run not in self._announced_starts:
+            self._restart_or_fail(record, "its supervisor process was killed", now)
+        elif record.stop:
+            self._cancel(record, now)
+        elif self._is_acknowledged(record, members):
+            # The start time is replicated before the run starts. If this actor is killed, its successor
+            # therefore treats the attempt as lost, and cannot run it a second time.
+            if run in self._announced_starts:
+                self._announced_starts.remove(run)
+                actions.start.append(record)
+            else:
+                self._announced_starts.add(run)
+                self.records[record.id] = record.changed(started_s=now)
 
     def _lead(
         self, record_id: str, members: Mapping[str, Member], free: dict[str, dict[str, float]], now: float

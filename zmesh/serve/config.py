@@ -301,18 +301,7 @@ class DeploymentOptions:
             check_integer("num_replicas", self.num_replicas, 1)
             if self.autoscaling_config is not None:
                 raise ConfigError("num_replicas and autoscaling_config are mutually exclusive; set only one of them")
-        for name in ("max_ongoing_requests", "max_replicas_per_node"):
-            if getattr(self, name) is not None:
-                check_integer(name, getattr(self, name), 1)
-        check_integer("max_queued_requests", self.max_queued_requests, -1)
-        check_integer("max_constructor_retry_count", self.max_constructor_retry_count, 1)
-        fraction = self.rolling_update_percentage
-        if fraction is not None and not (isinstance(fraction, int | float) and 0 < fraction <= 1):
-            raise ConfigError(f"rolling_update_percentage must be greater than 0 and at most 1; got {fraction!r}")
-        for name in ("health_check_period_s", "health_check_timeout_s"):
-            check_seconds(name, getattr(self, name), above=0)
-        for name in ("graceful_shutdown_timeout_s", "graceful_shutdown_wait_loop_s"):
-            check_seconds(name, getattr(self, name))
+        self._check_limits()
         for name in ("ray_actor_options", "backpressure_config"):
             if not isinstance(getattr(self, name), Mapping | None):
                 raise ConfigError(f"{name} must be a dict; got {getattr(self, name)!r}")
@@ -328,6 +317,20 @@ class DeploymentOptions:
             self._check_placement_group()
         elif self.placement_group_strategy is not None:
             raise ConfigError("placement_group_strategy requires placement_group_bundles")
+
+    def _check_limits(self) -> None:
+        for name in ("max_ongoing_requests", "max_replicas_per_node"):
+            if getattr(self, name) is not None:
+                check_integer(name, getattr(self, name), 1)
+        check_integer("max_queued_requests", self.max_queued_requests, -1)
+        check_integer("max_constructor_retry_count", self.max_constructor_retry_count, 1)
+        fraction = self.rolling_update_percentage
+        if fraction is not None and not (isinstance(fraction, int | float) and 0 < fraction <= 1):
+            raise ConfigError(f"rolling_update_percentage must be greater than 0 and at most 1; got {fraction!r}")
+        for name in ("health_check_period_s", "health_check_timeout_s"):
+            check_seconds(name, getattr(self, name), above=0)
+        for name in ("graceful_shutdown_timeout_s", "graceful_shutdown_wait_loop_s"):
+            check_seconds(name, getattr(self, name))
 
     def _parse_autoscaling(self) -> None:
         if self.num_replicas == "auto":

@@ -378,35 +378,42 @@ class Study:
             if action == "resume" and not trial.is_finished() and (trial in stopped or self._was_ending(trial)):
                 self._finish(trial, TERMINATED)
                 self.dropped.append(trial)
-                continue
-            if action != "skip":
-                if action == "restart":
-                    trial.kept = []
-                trial._rewind()
-                unresolved = next(parts(trial.config), None)
-                if unresolved is not None:
-                    name = "/".join(map(str, unresolved[0]))
-                    raise ConfigError(
-                        f"cannot resume {trial} because its value of {name} could not be saved. Start a new experiment"
-                    )
-                trial.error, trial.failures, trial.pruned = None, 0, False
-                self._queue(trial)
-                continue
-            trial.status = ERROR if trial.error is not None else TERMINATED
-            self.ended_count += 1
-            if trial.rows and trial.error is None:
-                rules.scheduler.on_trial_complete(self, trial, trial.last_result)
+            elif action == "skip":
+                self._restore_as_ended(trial)
             else:
-                rules.scheduler.on_trial_error(self, trial)
-            rules.searcher.on_trial_restored(trial.trial_id, trial.config, trial.last_result, trial.error is not None)
-        for trial in [
-            pending
-            for pending in self._pending
-            if pending.checkpoint is not None and rules.scheduler.was_paused(pending)
-        ]:
+                self._queue_again(trial, from_start=action == "restart")
+        paused = [
+            trial for trial in self._pending if trial.checkpoint is not None and rules.scheduler.was_paused(trial)
+        ]
+        for trial in paused:
             self._pending.remove(trial)
             trial.status = PAUSED
             self._paused.append(trial)
+
+    def _restore_as_ended(self, trial: Trial) -> None:
+        """Tell the scheduler and the searcher about a trial of an earlier driver that will not run again."""
+        rules = self.rules
+        trial.status = ERROR if trial.error is not None else TERMINATED
+        self.ended_count += 1
+        if trial.rows and trial.error is None:
+            rules.scheduler.on_trial_complete(self, trial, trial.last_result)
+        else:
+            rules.scheduler.on_trial_error(self, trial)
+        rules.searcher.on_trial_restored(trial.trial_id, trial.config, trial.last_result, trial.error is not None)
+
+    def _queue_again(self, trial: Trial, *, from_start: bool) -> None:
+        """Queue a trial of an earlier driver."""
+        if from_start:
+            trial.kept = []
+        trial._rewind()
+        unresolved = next(parts(trial.config), None)
+        if unresolved is not None:
+            name = "/".join(map(str, unresolved[0]))
+            raise ConfigError(
+                f"cannot resume {trial} because its value of {name} could not be saved. Start a new experiment"
+            )
+        trial.error, trial.failures, trial.pruned = None, 0, False
+        self._queue(trial)
 
     def _replay_to_scheduler(self) -> list[_StoredReport]:
         """Pass the scheduler the valid stored reports of all trials, and return them, in the order of their times."""

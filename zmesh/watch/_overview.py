@@ -342,26 +342,16 @@ def overview(
     living = [member for member in present if member["state"] in ("alive", "suspect", "leaving")]
     cpus = sum(member["total"].get("CPU", 0.0) for member in living)
     free = sum(member["available"].get("CPU", member["total"].get("CPU", 0.0)) for member in living)
-    machines = {member["node"]: member["host"] for member in living}  # several nodes may have the same memory
-    reports = {machines[row.node.hex()]: row.stats for row in of_type(HostInfo, rows) if row.node.hex() in machines}
-    hosts = reports.values()
+    memory = _memory(rows, living)
     functions = function_rows(rows, cpus)
     waits = wait_rows(rows, now)
     rows = [*rows, *running_calls(rows, now)]
     queued_work = sum(function["mean_s"] * (function["queued"] + function["waiting"]) for function in functions)
-    recent = 0
-    for row in of_type(WorkerRuns, rows):
-        cutoff = now - RATE_S - row.clock
-        recent += sum(run.calls for run in iter_runs(row.data) if run.ended_at > cutoff and run.outcome != RUNS)
     total = {
         key: sum(int(function[key]) for function in functions)
         for key in ("done", "failed", "died", "running", "queued", "waiting")
     }
     remaining_s = [function["rest_s"] for function in functions if function["rest_s"] is not None]
-    memory = {
-        "used": round(sum(host["memory"] * host["now"]["memory"] for host in hosts)),
-        "total": sum(host["memory"] for host in hosts),
-    }
     return {
         "cursor": f"{now:.6f}",
         "time_s": now,
@@ -370,7 +360,7 @@ def overview(
         "cpus": {"busy": max(0.0, cpus - free), "total": cpus},
         "memory": memory,
         "tasks": {
-            "per_s": recent / RATE_S,
+            "per_s": _calls_per_s(rows, now),
             "done": total["done"],
             "failed": total["failed"] + total["died"],
             "running": total["running"],
@@ -386,4 +376,23 @@ def overview(
         "functions": functions[:FUNCTIONS_MAX],
         "missing": list(missing),
         "silent": silent,
+    }
+
+
+def _calls_per_s(rows: Sequence[Row], now: float) -> float:
+    recent = 0
+    for row in of_type(WorkerRuns, rows):
+        cutoff = now - RATE_S - row.clock
+        recent += sum(run.calls for run in iter_runs(row.data) if run.ended_at > cutoff and run.outcome != RUNS)
+    return recent / RATE_S
+
+
+def _memory(rows: Sequence[Row], living: list[dict[str, Any]]) -> Any:
+    """Return the used and total bytes of these members' machines."""
+    machines = {member["node"]: member["host"] for member in living}  # several nodes may have the same memory
+    reports = {machines[row.node.hex()]: row.stats for row in of_type(HostInfo, rows) if row.node.hex() in machines}
+    hosts = reports.values()
+    return {
+        "used": round(sum(host["memory"] * host["now"]["memory"] for host in hosts)),
+        "total": sum(host["memory"] for host in hosts),
     }

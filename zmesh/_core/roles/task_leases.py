@@ -301,27 +301,31 @@ class TaskLeases:
         failed = [task for task in thief.leased.values() if task is charged or task.changed_input]
         self._requeue(thief, [task for task in thief.leased.values() if task not in failed], now)
         for task in failed:
-            self._victim.returned(thief, task)
-            exit_status = self._describe_status(message.status)
-            _, _, how = exit_status
-            has_served = type(task) is Creation and task.actor.peer
-            may_blame_host = task is charged and message.reason in _HOST_CAUSES and not task.cancelled
-            if may_blame_host and (task.attempt or not has_served):
-                host, reason = message.worker[:NODE_ID_BYTES], _HOST_CAUSES[message.reason] or f"its worker {how}"
-                retries = 0 if task.changed_input else self._tasks.retries_left(task)
-                self._host_failures.failed(task, host, reason, retries, now, blames_host=not has_served)
-            self._tasks.worker_died(
-                task,
-                message.pid,
-                exit_status,
-                message.reason,
-                message.tail,
-                now,
-                detail=message.detail,
-                host=host_name(thief.host),
-            )
+            self._fail_attempt(thief, task, message, now, was_running=task is charged)
         self._victim.thief_gone(thief, now)
         self._victim.serve(now)
+
+    def _fail_attempt(self, thief: Thief, task: Task, message: WorkerDied, now: float, *, was_running: bool) -> None:
+        """Retry or fail a task whose worker has died, and hold that against the host if it may be the cause."""
+        self._victim.returned(thief, task)
+        exit_status = self._describe_status(message.status)
+        _, _, how = exit_status
+        has_served = type(task) is Creation and task.actor.peer
+        may_blame_host = was_running and message.reason in _HOST_CAUSES and not task.cancelled
+        if may_blame_host and (task.attempt or not has_served):
+            host, reason = message.worker[:NODE_ID_BYTES], _HOST_CAUSES[message.reason] or f"its worker {how}"
+            retries = 0 if task.changed_input else self._tasks.retries_left(task)
+            self._host_failures.failed(task, host, reason, retries, now, blames_host=not has_served)
+        self._tasks.worker_died(
+            task,
+            message.pid,
+            exit_status,
+            message.reason,
+            message.tail,
+            now,
+            detail=message.detail,
+            host=host_name(thief.host),
+        )
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
         """Retry the tasks that were sent to a dead node's workers. It is not known which tasks had started."""

@@ -558,16 +558,20 @@ class Matchmaking:
             if is_infeasible and not demand.is_remote and (pool := self._context.pool_for_shape(demand.needs)):
                 demand.waits_for = f"no node has these resources yet; `zmesh pool list` shows what pool {pool} is doing"
             if deficit > 0 and not demand.waits_for:
-                demand.waits_for = IN_USE
-                if (not demand.is_remote or demand.host == self._node) and self._preempt_for(demand, now):
-                    add_to(reserved, demand.needs)
-                    demand.promised += 1
-                    if demand.is_remote:
-                        # No other node can serve this request, so do not decline any of the requested workers.
-                        demand.overflow = 0
-                elif demand.is_remote:
-                    self._claim(demand, deficit, now)
+                self._wait_for_capacity(demand, deficit, now)
         return False
+
+    def _wait_for_capacity(self, demand: ClientDemand, deficit: int, now: float) -> None:
+        """Preempt a worker for a request whose resources are in use, or claim the next ones that become free."""
+        demand.waits_for = IN_USE
+        if (not demand.is_remote or demand.host == self._node) and self._preempt_for(demand, now):
+            add_to(self._reserved, demand.needs)
+            demand.promised += 1
+            if demand.is_remote:
+                # No other node can serve this request, so do not decline any of the requested workers.
+                demand.overflow = 0
+        elif demand.is_remote:
+            self._claim(demand, deficit, now)
 
     def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
         """Fork or reassign workers for a request whose resources are free. `wanted` is the maximum number of workers.

@@ -166,7 +166,11 @@ class Copies:
         copies = {oid: self._copies[oid] for oid in (*(oid for oid, _ in objects), *final) if oid in self._copies}
         unused = {oid: copy for oid, copy in copies.items() if not copy.users and copy.status != PENDING}
         self._drop([oid for oid, copy in unused.items() if copy.is_freed])
-        for oid, copy in {oid: unused[oid] for oid in final if oid in unused}.items():
+        self._keep_arguments({oid: unused[oid] for oid in final if oid in unused})
+
+    def _keep_arguments(self, unused: dict[ObjectID, HostCopy]) -> None:
+        """Keep the copies that only one finished call has used, within a limit on their total size."""
+        for oid, copy in unused.items():
             if copy.requests == 1 and not copy.is_freed and oid not in self._arguments:
                 self._arguments[oid] = copy.nbytes
                 self._argument_bytes += copy.nbytes

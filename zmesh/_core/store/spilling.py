@@ -515,9 +515,7 @@ class Spilling:
         if not self.disk_bytes_max or len(self._wanted) > WANTED_MAX // 2:
             return
         waiting = sum(waiter.nbytes for waiter in self._waiters.values())
-        need = self.used_bytes - int(self.capacity_bytes * SPILL_ABOVE)
-        need = max(need, self.used_bytes + waiting - self.capacity_bytes if waiting else 0)
-        need -= sum(cell.size for cell in self._wanted.values() if cell.wanted)
+        need = self._bytes_to_spill(waiting)
         if need <= 0:
             return
         if now < self._disk_retry_s:
@@ -551,6 +549,12 @@ class Spilling:
         self._orders += [AskUnmap(peer, segments) for peer, segments in asked.items()]
         for segment, cell in chosen:
             self._spill_if_unmapped(segment, cell, now)
+
+    def _bytes_to_spill(self, waiting: int) -> int:
+        """Return how much more must be selected, given the bytes that writers are waiting for."""
+        need = self.used_bytes - int(self.capacity_bytes * SPILL_ABOVE)
+        need = max(need, self.used_bytes + waiting - self.capacity_bytes if waiting else 0)
+        return need - sum(cell.size for cell in self._wanted.values() if cell.wanted)
 
     def _note_busy(self, segment: int, cell: SegmentState) -> None:
         self._busy[segment] = cell

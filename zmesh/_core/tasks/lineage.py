@@ -162,42 +162,45 @@ class Lineage:
             self._trim()
 
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
-        args, inputs = task.args, task.inputs
-        recipe.args = args
+        args = recipe.args = task.args
         args_seq: int | None = None
         if type(args) is bytes:
             nbytes = len(args)
         else:
             _, nbytes, _, args_seq = args
         recipe.nbytes = RECIPE_BYTES + nbytes
-        if inputs is not None:
-            for entry in inputs.held:
-                if entry.seq == args_seq and not _is_borrowed(entry):
-                    entry.refs += 1
-                    recipe.large = entry
-                else:
-                    recipe.nested.append(entry)
-            for entry in inputs.deps:
-                parent = self._recipes.get(entry.seq)
-                if entry.status == INLINE:
-                    recipe.deps.append(Entry(0, 0, INLINE, entry.value))
-                    recipe.nbytes += len(entry.value)
-                    recipe.nested += entry.share.inside if entry.share is not None else []
-                elif parent is not None and parent.entries.get(entry.index) is entry:
-                    recipe.deps.append(RecipeResult(entry.seq, entry.index))
-                    parent.children += 1
-                else:
-                    recipe.deps.append(entry)
-        if inputs is not None and inputs.internal:
-            # One that contains refs is not kept, because lineage must not keep actors alive.
-            stored = [entry for entry in inputs.internal if entry.status == STORED]
-            recipe.internal = [entry for entry in stored if entry.share is None or not entry.share.inside]
+        if task.inputs is not None:
+            self._keep_inputs(recipe, task.inputs, args_seq)
         for entry in recipe.internal:
             entry.refs += 1
             self._nbytes += 0 if entry in self._internal else entry.value[1]
             self._internal[entry] = self._internal.get(entry, 0) + 1
         self._runnable[recipe.seq] = recipe
         self._nbytes += recipe.nbytes
+
+    def _keep_inputs(self, recipe: LineageRecord, inputs: Inputs, args_seq: int | None) -> None:
+        """Record the objects that a task needs. `args_seq` identifies the one that holds its large arguments."""
+        for entry in inputs.held:
+            if entry.seq == args_seq and not _is_borrowed(entry):
+                entry.refs += 1
+                recipe.large = entry
+            else:
+                recipe.nested.append(entry)
+        for entry in inputs.deps:
+            parent = self._recipes.get(entry.seq)
+            if entry.status == INLINE:
+                recipe.deps.append(Entry(0, 0, INLINE, entry.value))
+                recipe.nbytes += len(entry.value)
+                recipe.nested += entry.share.inside if entry.share is not None else []
+            elif parent is not None and parent.entries.get(entry.index) is entry:
+                recipe.deps.append(RecipeResult(entry.seq, entry.index))
+                parent.children += 1
+            else:
+                recipe.deps.append(entry)
+        if inputs.internal:
+            # One that contains refs is not kept, because lineage must not keep actors alive.
+            stored = [entry for entry in inputs.internal if entry.status == STORED]
+            recipe.internal = [entry for entry in stored if entry.share is None or not entry.share.inside]
 
     def _trim(self) -> None:
         while self._nbytes > LINEAGE_BYTES_MAX:

@@ -601,21 +601,13 @@ class Victim:
         for thief in idle:
             if thief.host in queue.homes:
                 self.fill(thief, now)
-        declined: dict[NodeID, None] = {}
-        self.placement.examined = 0
-        delayed = self.placement.delayed_tasks(queue, now) if idle else []
-        if queue.count or delayed:
-            for thief in idle:
-                if thief.state is IDLE and thief.host not in declined and self.placement.examined < STEAL_INPUTS_MAX:
-                    self.fill(thief, now)
-                    if thief.state is IDLE and not self._recall_for(thief, delayed, now):
-                        declined[thief.host] = None
+        self._steal_from_other_hosts(queue, idle, now)
         may_prefetch, queue.may_prefetch = queue.may_prefetch, False
         if may_prefetch and queue.busy_workers >= queue.request.workers_max:
-            for thief in [
-                thief for thief in queue.thieves.values() if len(thief.leased) == 1 and thief.peer not in queue.blocked
-            ]:
-                self.fill(thief, now)
+            without_next = [thief for thief in queue.thieves.values() if len(thief.leased) == 1]
+            for thief in without_next:
+                if thief.peer not in queue.blocked:
+                    self.fill(thief, now)
         queue.steal_timer = 0
         if queue.homes:
             self.demand.request_hosts(queue, now)
@@ -625,6 +617,18 @@ class Victim:
             queue.homes or queue.held or self.placement.has_tasks_to_recall(queue)
         ):
             self._schedule_stealing(queue, now, STEAL_INTERVAL_S + STEAL_INTERVAL_PER_INPUT_S * self.placement.examined)
+
+    def _steal_from_other_hosts(self, queue: TaskQueue, idle: list[Thief], now: float) -> None:
+        """Give idle workers tasks that were queued for, or sent to, other hosts."""
+        declined: dict[NodeID, None] = {}
+        self.placement.examined = 0
+        delayed = self.placement.delayed_tasks(queue, now) if idle else []
+        if queue.count or delayed:
+            for thief in idle:
+                if thief.state is IDLE and thief.host not in declined and self.placement.examined < STEAL_INPUTS_MAX:
+                    self.fill(thief, now)
+                    if thief.state is IDLE and not self._recall_for(thief, delayed, now):
+                        declined[thief.host] = None
 
     def _recall_for(self, thief: Thief, delayed: list[Task], now: float) -> bool:
         """Ask another worker to give back a task that this idle one could start sooner. Return whether there is one."""

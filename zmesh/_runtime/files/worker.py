@@ -73,22 +73,14 @@ class WorkerFiles:
 
     def _enter_snapshot(self, share: Share, options: Mapping[str, Any]) -> None:
         cwd, has_working_dir = self._program.cwd, "working_dir" in options.get("env", ())
-        if self.is_detached:
-            roots, self._limit = [root for root in share.roots if not _has_directory(share, root)], _OF_DETACHED
-        elif shared.view.problem:
-            roots, self._limit = [*(shared.view.lacking or share.roots)], _OF_HOST.format(problem=shared.view.problem)
-        else:
-            roots, self._limit = [], _OF_DIRECTORY.format(cwd=cwd)
-        if self.is_detached:
-            missing.limit = _OF_DETACHED if roots else ""
-            shared.use_own(share._replace(roots={root: share.roots[root] for root in share.roots.keys() - roots}))
+        roots = self._unmounted_roots(share)
         lacks_cwd = share.is_fenced and not (has_working_dir or share.contains(cwd)) and self._lacks(share, roots)
         if not (roots or lacks_cwd):
             return
         shared.guard(share, roots or shared.view.lacking, self._limit, self._snapshots_root)
-        if self.is_detached and "snapshot" not in options:
-            return
         if self.is_detached:
+            if "snapshot" not in options:
+                return
             digest, oid = options["snapshot"]
         else:
             digest, hexadecimal = self._ask_driver("snapshot", [cwd, roots])
@@ -100,6 +92,19 @@ class WorkerFiles:
         if roots:
             shared.use_snapshot({path: top + aliases.get(path, path) for path in (*roots, *aliases)})
         shared.substitutes = {cwd: top + cwd} if lacks_cwd else {}
+
+    def _unmounted_roots(self, share: Share) -> list[str]:
+        """Return the shared directories for which this worker needs a snapshot, and note the reason."""
+        roots = []
+        if self.is_detached:
+            roots, self._limit = [root for root in share.roots if not _has_directory(share, root)], _OF_DETACHED
+            missing.limit = _OF_DETACHED if roots else ""
+            shared.use_own(share._replace(roots={root: share.roots[root] for root in share.roots.keys() - roots}))
+        elif shared.view.problem:
+            roots, self._limit = [*(shared.view.lacking or share.roots)], _OF_HOST.format(problem=shared.view.problem)
+        else:
+            self._limit = _OF_DIRECTORY.format(cwd=self._program.cwd)
+        return roots
 
     def _lacks(self, share: Share, lacking_roots: list[str]) -> bool:
         """Return whether tasks would use this host's own directory in place of the unshared working directory."""

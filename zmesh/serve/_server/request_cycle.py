@@ -322,6 +322,27 @@ class RequestCycle:
         lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status, self._connection.server.date]
         if self.request_id:
             lines.append(b"x-request-id: " + self.request_id)
+        length = self._add_headers(lines, status, headers)
+        # A client that still waits for 100 Continue may or may not send its body, so the connection cannot be reused.
+        if self.expects_continue or not self._keep_alive:
+            self._keep_alive = False
+            lines.append(b"connection: close")
+        is_stream = length is None and not (status in _WITHOUT_BODY or self.scope["method"] == "HEAD")
+        is_chunked = is_stream and self.scope["http_version"] != "1.0"
+        if is_chunked:
+            lines.append(b"transfer-encoding: chunked")
+        if b"".join(lines).translate(None, _HEADER_VALUE_BYTES):
+            raise RuntimeError("a response header contains a line break or another control character")
+        self._remaining_bytes = length or 0
+        self.status, head = status, b"\r\n".join(lines) + b"\r\n\r\n"
+        if is_stream:
+            self._is_stream, self._is_chunked = True, is_chunked
+            self._connection.write(head, last=False)
+        else:
+            self._head = head
+
+    def _add_headers(self, lines: list[bytes], status: int, headers: Any) -> int | None:
+        """Append the application's headers, except those that the server sets. Return the Content-Length, if any."""
         length = None
         for name, value in headers:
             name = name.lower()
@@ -342,20 +363,4 @@ class RequestCycle:
                 elif value.lower() == b"chunked":
                     continue  # added below if the response is chunked
             lines.append(b": ".join((name, value)))
-        # A client that still waits for 100 Continue may or may not send its body, so the connection cannot be reused.
-        if self.expects_continue or not self._keep_alive:
-            self._keep_alive = False
-            lines.append(b"connection: close")
-        is_stream = length is None and not (status in _WITHOUT_BODY or self.scope["method"] == "HEAD")
-        is_chunked = is_stream and self.scope["http_version"] != "1.0"
-        if is_chunked:
-            lines.append(b"transfer-encoding: chunked")
-        if b"".join(lines).translate(None, _HEADER_VALUE_BYTES):
-            raise RuntimeError("a response header contains a line break or another control character")
-        self._remaining_bytes = length or 0
-        self.status, head = status, b"\r\n".join(lines) + b"\r\n\r\n"
-        if is_stream:
-            self._is_stream, self._is_chunked = True, is_chunked
-            self._connection.write(head, last=False)
-        else:
-            self._head = head
+        return length

@@ -624,11 +624,7 @@ class TuneController:
         """Handle an actor's death. If it is unknown which trial of a batch was running, retry each one separately."""
         trials = list(slot.trials.values())
         if slot.process is None:
-            self._startup_failures += not self._study.closing
-            if getattr(error, "actor_init_failed", False) or self._startup_failures > MAX_STARTUP_FAILURES:
-                raise error
-            for trial in trials:
-                self._study.on_not_started(trial)
+            self._handle_failed_start(trials, error)
             return
         is_host_lost = isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None
         is_host_lost = is_host_lost or isinstance(error, ObjectLostError)  # with the files of its last reply
@@ -654,6 +650,14 @@ class TuneController:
             self._notify_end(trial)
         self._finished += [trial for trial in trials if trial.kept and trial.is_finished()]
         self._db.save(trials, self._study.goals)
+
+    def _handle_failed_start(self, trials: list[Trial], error: Exception) -> None:
+        """Queue the trials of an actor that never ran again, or raise if actors cannot start at all."""
+        self._startup_failures += not self._study.closing
+        if getattr(error, "actor_init_failed", False) or self._startup_failures > MAX_STARTUP_FAILURES:
+            raise error
+        for trial in trials:
+            self._study.on_not_started(trial)
 
     def _fetch_last_trial(self, slot: SlotState) -> str:
         """Ask a dead slot's host for the ID of the last trial that it started. Return "" if there is no reply."""

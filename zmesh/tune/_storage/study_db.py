@@ -193,13 +193,7 @@ class StudyDB:
             local_version = tuple(
                 connection.execute(f"pragma {name}").fetchone()[0] for name in ("application_id", "user_version")
             )
-            copies = [] if self._backups is None else self._backups.read()
-            was_deleted = not (has_history or is_new) and any(was_written_here(content) for content, _ in copies)
-            if self._backups is not None and was_deleted:
-                self._backups.discard()
-                copies = []
-            if remote_copy:
-                copies.append((remote_copy, {}))
+            copies = self._other_copies(remote_copy, may_be_deleted=not (has_history or is_new))
             if not is_new:
                 for content, checkpoints in copies:
                     # SQLite's file header has `application_id` at offset 68 and `user_version` at offset 60.
@@ -223,6 +217,17 @@ class StudyDB:
             connection, local_version, self._is_in_memory = connect(":memory:"), (0, 0), True
         self._create_tables(connection, is_empty=not any(local_version))
         return connection
+
+    def _other_copies(self, remote_copy: bytes | None, *, may_be_deleted: bool) -> list[Any]:
+        """Return each copy of the database with its checkpoints. Discard the backups of a deleted experiment."""
+        copies = [] if self._backups is None else self._backups.read()
+        was_deleted = may_be_deleted and any(was_written_here(content) for content, _ in copies)
+        if self._backups is not None and was_deleted:
+            self._backups.discard()
+            copies = []
+        if remote_copy:
+            copies.append((remote_copy, {}))
+        return copies
 
     def _create_tables(self, connection: sqlite3.Connection, *, is_empty: bool) -> None:
         """Create the tables of a new database, or those that an existing one lacks."""

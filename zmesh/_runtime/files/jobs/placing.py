@@ -111,6 +111,10 @@ class Download:
             return "is in a directory that is not writable"
         if any(path + end not in self._changes and _has_contents(path + end) for end in JOURNALS):
             return "is a database that is in use here"
+        return self._why_not_replace(path, change)
+
+    def _why_not_replace(self, path: str, change: Change) -> str:
+        """Return what is at a path here that the job has not seen, or ""."""
         if not os.path.lexists(path):
             return "has been deleted here" if change.sent and change.holds_data else ""
         if stat.S_ISDIR(os.lstat(path).st_mode):

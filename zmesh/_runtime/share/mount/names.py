@@ -189,16 +189,13 @@ class Names:
         valid, handle, size, atime, mtime, atime_ns, mtime_ns, mode, uid, gid = request.fields("=I4xQQ8xqq8xII4xI4xII")
         if (valid & fuse.SET_UID and uid != self._owner[0]) or (valid & fuse.SET_GID and gid != self._owner[1]):
             raise error_of(errno.EPERM)
-        values = {
-            fuse.SET_SIZE: size,
-            fuse.SET_MODE: mode,
-            fuse.SET_ATIME: NOW if valid & fuse.ATIME_NOW else max(-END, min(atime * 10**9 + atime_ns, END)),
-            fuse.SET_MTIME: NOW if valid & fuse.MTIME_NOW else max(-END, min(mtime * 10**9 + mtime_ns, END)),
-        }
-        worker, changes = (
-            self._files.workers.of(request.thread),
-            [values[bit] if valid & bit else None for bit in values],
-        )
+        changes = [
+            size if valid & fuse.SET_SIZE else None,
+            mode if valid & fuse.SET_MODE else None,
+            _time_to_set(valid & fuse.SET_ATIME, valid & fuse.ATIME_NOW, atime * 10**9 + atime_ns),
+            _time_to_set(valid & fuse.SET_MTIME, valid & fuse.MTIME_NOW, mtime * 10**9 + mtime_ns),
+        ]
+        worker = self._files.workers.of(request.thread)
         if changes == [None] * len(changes):
             return fuse.attributes_body(node.shown, self._owner)
         sequence = await self._admit(request, node if valid & fuse.SET_SIZE else None)
@@ -433,6 +430,12 @@ class Names:
         (handle,) = request.fields("=Q")
         if handle in self._pages and not self._pages.pop(handle).is_last:
             self._calls.notify("close", handle)
+
+
+def _time_to_set(is_set: int, is_now: int, nanoseconds: int) -> int | str | None:
+    if not is_set:
+        return None
+    return NOW if is_now else max(-END, min(nanoseconds, END))
 
 
 def _target(node: Node) -> object:
