@@ -365,6 +365,91 @@ def test_spawned_workers_keep_their_own_generators(run, tmp_path, source):
     assert "its own random generator" in line
 
 
+TOP = """
+import decimal, enum, functools, logging, random, warnings, numpy
+from tool import settings, work
+settings.FACTOR = 3
+log, LIMIT, TABLE, shift = logging.getLogger(__name__), 1, {"a": numpy.arange(3)}, None
+class Config:
+    size = 1
+class Kind(enum.Enum):
+    ONE = 1
+@functools.cache
+def cached():
+    return LIMIT
+def start(value):
+    global shift
+    shift = value
+def of_script(_):
+    log.debug("")
+    return cached(), TABLE["a"].sum(), Config.size, Kind.ONE.value, shift
+def of_instance(config):
+    return config.size
+def of_settings(_):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.warn("shown")
+    return len(caught), decimal.getcontext().prec, numpy.geterr()["divide"]
+def draw(_):
+    return numpy.random.rand(), random.random() == random.Random(1).random()
+numpy.random.seed(1), random.seed(1)
+"""
+UNDER_THE_GUARD = {  # {name: (what the program does there, the call, a part of the last line)}
+    "nothing": ("pass", "of_script, 0", "1 call went"),
+    "the initializer": ("start(2)", "of_script, 0", "1 call went"),
+    "a global": ("LIMIT = 2", "of_script, 0", "another value of `LIMIT`"),
+    "an array": ("TABLE['a'][0] = 9", "of_script, 0", "another value of `TABLE`"),
+    "a class": ("Config.size = 2", "of_instance, Config()", "another value of `Config`"),
+    "a package": ("settings.Limits.top = 100; settings.HANDLE = 1", "work.work, 1", "1 call went"),
+    "a package again": ("settings.FACTOR = 4", "work.work, 1", "another value of `tool.settings.FACTOR`"),
+    "a module": ("import own; own.VALUE = 2", "own.value, 0", "1 call went"),
+    "settings": (
+        "warnings.simplefilter('error'); decimal.getcontext().prec = 5; numpy.seterr(all='raise')",
+        "of_settings, 0",
+        "1 call went",
+    ),
+    "seeds": ("numpy.random.seed(2); random.seed(2)", "draw, 0", "1 call went"),
+}
+
+
+@pytest.mark.parametrize("method", cases(["forkserver", "spawn"], ("forkserver",)))
+@pytest.mark.parametrize("name", cases(UNDER_THE_GUARD, ("a global", "seeds")))
+def test_workers_that_import_the_script_do_not_see_what_the_program_has_done(run, tmp_path, name, method):
+    change, call, outcome = UNDER_THE_GUARD[name]
+    (tmp_path / "own.py").write_text("VALUE = 1\ndef value(_):\n    return VALUE")
+    program = f"""
+        if __name__ == "__main__":
+            {change}
+            with ProcessPoolExecutor(2, mp.get_context("{method}"), start, [5]) as executor:
+                print(executor.submit({call}).result())
+        """
+    assert outcome in last_line_of(run, TOP + textwrap.dedent(program))
+
+
+@pytest.mark.slow
+def test_local_workers_keep_their_numbers(run):
+    program = """
+        LIMIT = 1
+        def number():
+            return LIMIT, mp.current_process()._identity[0] <= 2
+        if __name__ == "__main__":
+            LIMIT = 2
+            with Pool(2) as pool:
+                print(pool.apply(number))
+        """
+    assert "stayed local" in last_line_of(run, program)
+
+
+def test_workers_count_as_many_cpus_as_the_program(run):
+    program = """
+        def counts():
+            return mp.cpu_count(), os.cpu_count()
+        if __name__ == "__main__":
+            with Pool(mp.cpu_count()) as pool:
+                print(pool.apply(counts))
+        """
+    assert run(program, ZMESH, "launch", PYTHON_CPU_COUNT="77").stdout == "(3, 77)\n"
+
+
 @pytest.mark.slow
 def test_scipy_follows_scikit_learn(run):
     program = """
@@ -412,12 +497,37 @@ def collect(pool, seconds):
         time.sleep(100)
     except KeyboardInterrupt:
         print(results.get())
+stops = []
+def stop(*_):
+    stops.append(True)
+def work_until_stopped(number):
+    pathlib.Path(f"started{number}").touch()
+    while not stops:
+        time.sleep(0.05)
+    pathlib.Path(f"saved{number}").touch()
+def with_handler():
+    signal.signal(signal.SIGINT, stop)
+    print(mp.get_context("fork").Pool(2).map(work_until_stopped, range(2), 1))
+def with_joblib():
+    import joblib
+    signal.signal(signal.SIGINT, lambda *_: None)
+    print(joblib.Parallel(2)(joblib.delayed(work_in_part)(number) for number in range(2)))
+def with_dask():
+    import dask
+    try:
+        dask.compute(*map(dask.delayed(work), range(2)), scheduler="processes")
+    except KeyboardInterrupt:
+        while len(list(pathlib.Path().glob("saved?"))) < 2:
+            time.sleep(0.05)
 if __name__ == "__main__":
 """
 INTERRUPTED = {  # {name: (what sends the signal, the end of the program, its output, its exit code)}
     "partial results": (os.killpg, "collect(Pool(2), 100)", "['part', 'part']\n", 0),
     "with": (os.killpg, "with ProcessPoolExecutor(2) as pool: list(pool.map(work, range(2)))", "", -signal.SIGINT),
     "at exit": (os.killpg, "list(ProcessPoolExecutor(2).map(work, range(2)))", "", -signal.SIGINT),
+    "own handler": (os.killpg, "with_handler()", "[None, None]\n", 0),
+    "joblib": (os.killpg, "with_joblib()", "['part', 'part']\n", 0),
+    "dask": (os.killpg, "with_dask()", "", 0),
     "only the program": (os.kill, "collect(Pool(2), 3)", "['whole', 'whole']\n", 0),
     "ignored": (os.killpg, "collect(Pool(2, signal.signal, [2, signal.SIG_IGN]), 3)", "['whole', 'whole']\n", 0),
 }
@@ -438,7 +548,8 @@ def test_ctrl_c_reaches_the_calls_that_it_would_without_the_launcher(tmp_path, n
             process.kill()
     assert [output, process.returncode] == expected, errors
     assert len(list(tmp_path.glob("saved?"))) == 2
-    assert errors.endswith("zmesh: 2 calls went to 1 host\n")
+    hosts = "0 hosts" if name == "dask" else "1 host"  # those of a graph are known only when it has finished
+    assert errors.endswith(f"zmesh: 2 calls went to {hosts}\n")
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])

@@ -6,7 +6,8 @@ patches.py then modifies the pool classes in place as they are imported, so that
 
 A pool is still created as usual, with idle local workers that hold what a fork inherits. Its *route* (routes.py)
 decides before each submission whether the calls go to a pool in the mesh instead. Once one stays local, all later ones
-do. forks.py supplies what local workers would inherit, and report.py prints the outcome at exit.
+do. forks.py supplies what local workers would start with, which spawns.py finds out unless they are forked. report.py
+prints the outcome at exit.
 """
 
 import os

@@ -6,13 +6,14 @@ import pickle
 import sys
 import threading
 import types
+from collections.abc import Collection
 from time import monotonic, thread_time
 from typing import Any
 
 from zmesh._base.generators import is_private_generator
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import is_user_module
-from zmesh._launch import imports, report
+from zmesh._launch import imports, report, spawns
 from zmesh._launch.routes import Route, StaysLocal, check_paths
 from zmesh._runtime.values import module_state
 
@@ -55,36 +56,50 @@ def _set_thread_local(module: str, name: str, attributes: dict[str, Any]) -> Any
 def _set_generator(module: str, name: str, state: Any) -> Any:
     """In a worker: set the state of a library's global random generator, and return it."""
     generator = vars(sys.modules[module])[name]
-    generator.set_state(state)
+    generator.set_state(sys.modules["torch"].from_numpy(state.copy()) if module == "torch" else state)
     return generator
 
 
-def _forked_generators() -> dict[str, dict[str, Any]]:
-    """Return the variables that give workers the state of the global generators. Python reseeds that of `random`."""
-    variables: dict[str, dict[str, Any]] = {}
-    numpy = getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)
-    if numpy is not None and numpy._bit_generator._seed_seq is None:  # the program has seeded it
-        variables["numpy.random"] = {}  # it is imported lazily
-        state = numpy.get_state(legacy=False)
-        variables["numpy.random.mtrand"] = {"_rand": Call(_set_generator, "numpy.random.mtrand", "_rand", state)}
-    if (torch := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
-        state = torch.get_state()
-        variables["torch"] = {"default_generator": Call(_set_generator, "torch", "default_generator", state)}
-    return variables
+class Inherited(dict[str, dict[str, Any]]):
+    """By module, the globals to send: all of the program's own modules, and the changed ones of packages.
+
+    Args:
+        generators: See `spawns.global_generators`.
+        settings: Those to send instead of the program's; see `Spawned`.
+    """
+
+    def __init__(self, generators: dict[str, Any], settings: tuple[Any, Any] | None) -> None:
+        self.settings = settings
+        if "numpy.random" in generators:
+            self["numpy.random"] = {}  # it is imported lazily
+            self._add_generator("numpy.random.mtrand", "_rand", generators["numpy.random"])
+        if "torch" in generators:
+            self._add_generator("torch", "default_generator", generators["torch"])
+
+    def _add_generator(self, module: str, name: str, state: Any) -> None:
+        self[module] = {name: Call(_set_generator, module, name, state)}
 
 
 class Fork:
     """What a pool's workers have inherited, and those in the mesh must be given.
 
-    Spawned workers count too, because they run the script again, which may assign the variables of modules.
+    Workers that are not forked get those of the program's values that they have too. If they have others, they stay.
+
+    Args:
+        replaced: The globals of the script that the pool's initializer assigns.
 
     Attributes:
-        variables: By module, the globals to send: all of the program's own modules, and the changed ones of packages.
+        random_state: See `Start`.
     """
 
-    def __init__(self, start_method: str) -> None:
-        if start_method == "fork" and (found := report.locks()):
+    def __init__(self, context: Any, replaced: Collection[str]) -> None:
+        is_forked = context.get_start_method() == "fork"
+        if is_forked and (found := report.locks()):
             raise StaysLocal(f"the program has a {type(found[0]).__name__} of multiprocessing, which workers inherit")
+        self._spawned = spawned = None if is_forked else spawns.examine(context)
+        if not is_forked and spawned is None:
+            raise StaysLocal("its workers fail when they import the script")
+        self._replaced = replaced
         self._values = {module: imports.globals_of(module) for module in imports.modules()}
         self._holder = imports.Variables("", {})  # it lets `imports.forget` release them
         self._holder.values = self._values
@@ -93,11 +108,13 @@ class Fork:
         self._packages: set[str] = set()  # those that have been examined
         self._obstacles: dict[str, str] = {}  # by module: why calls that need its package stay local
         self._module_count = -1
-        self._is_forked = start_method == "fork"
+        self._is_forked = is_forked
         self._examined: set[str] = set()  # the script's globals that are no obstacle
         self._compared: set[str] = set()  # those whose contents need no comparison until `_due_at`
         self._due_at = 0.0
-        self.variables = _forked_generators() if self._is_forked else {}
+        generators = spawned.generators if spawned else spawns.global_generators()
+        self.variables = Inherited(generators, spawned.settings if spawned else None)
+        self.random_state = generators.get("random")
 
     def check(self, route: Route, *, has_started: bool, is_map: bool) -> None:
         """Add the variables that the route's calls may need. Raise StaysLocal if workers cannot get their values."""
@@ -120,10 +137,26 @@ class Fork:
                     if reason := self._obstacle_in(module, name):
                         self._obstacles[module] = reason
             if module.partition(".")[0] in packages or (module in own and not has_started):
-                self._add(module, imports.changed_since_import(module, values), has_started=has_started)
+                self._add(module, self._changed_in(module), has_started=has_started)
         for module, reason in self._obstacles.items():
             if module.partition(".")[0] in needed:
                 raise StaysLocal(reason)
+
+    def _changed_in(self, module: str) -> dict[str, Any]:
+        """Return the variables of a module that the original's workers have changed since its import."""
+        values = self._values[module]
+        changed = imports.changed_since_import(module, values)
+        if self._spawned is None:
+            return changed
+        theirs = self._spawned.changed.get(module, {})
+        for name in changed.keys() - theirs.keys():  # the import in the mesh gives what they have
+            self.variables.get(module, {}).pop(name, None)
+        for name, digest in theirs.items():
+            # A package's caches and registries grow as it is used.
+            has_grown = module not in self._own and imports.new_parts(module, name, values.get(name)) is not None
+            if not has_grown and spawns.digest(values.get(name)) != digest:
+                self._obstacles[module] = f"its workers have another value of `{module}.{name}` than the program"
+        return {name: value for name, value in changed.items() if name in theirs}
 
     def _check_script(self, names: set[str]) -> None:
         """Raise StaysLocal unless the original's workers have the current values of these globals."""
@@ -131,7 +164,7 @@ class Fork:
         for name in names - self._examined:
             if name in ("eval", "exec", "globals"):
                 raise StaysLocal(f"its function uses {name}(), which hides the variables that it needs")
-            if reason := self._obstacle_in("__main__", name):
+            if reason := self._obstacle_in("__main__", name) or self._difference_in(name):
                 raise StaysLocal(reason)
         self._examined |= names
         for name in names:
@@ -143,6 +176,14 @@ class Fork:
                 raise StaysLocal(f"`{name}` has changed since its workers were forked")
         if (seconds := thread_time() - started_s) > CHEAP_S:
             self._compared, self._due_at = set(names), monotonic() + PAUSE_FACTOR * seconds
+
+    def _difference_in(self, name: str) -> str:
+        """Return why a global of the script cannot be sent, or "". If the original's workers lack it, they fail."""
+        if self._spawned is None or name in self._replaced or name not in self._spawned.script:
+            return ""
+        if spawns.digest(self._own["__main__"].values.get(name)) == self._spawned.script[name]:
+            return ""
+        return f"its workers import the script again, and get another value of `{name}` than the program has"
 
     def _obstacle_in(self, module: str, name: str) -> str:
         """Return why neither a copy nor a new import gives what the original's workers have in a variable, or ""."""

@@ -13,6 +13,7 @@ from typing import Any
 from dask.core import flatten
 from dask.task_spec import Alias, DataNode, Task, TaskRef
 
+from zmesh._base.plural import plural
 from zmesh._base.user_modules import is_user_module
 from zmesh._launch import imports, report
 from zmesh._launch.routes import Route, StaysLocal
@@ -146,6 +147,6 @@ def cluster_for(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         report.clusters.append("a Dask cluster could not start in the mesh")
         cluster = mesh_dask.Cluster(**{name: options[name] for name in options.keys() & _CLUSTER_OPTIONS})
         hosts = {worker.node for worker in cluster.workers.values()} or {cluster.scheduler.node}
-        report.clusters[-1] = f"a Dask cluster ran on {report.counted(len(hosts), 'host')}"
+        report.clusters[-1] = f"a Dask cluster ran on {plural(len(hosts), 'host')}"
         return cluster
     return None

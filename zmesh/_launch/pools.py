@@ -11,12 +11,13 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from zmesh._launch import interrupts, report
+from zmesh._launch import interrupts, report, worker_start
 from zmesh._launch.forks import Fork
 from zmesh._launch.routes import Route, StaysLocal
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.managers import QueueProxy
 from zmesh._parallel.pool import Pool
+from zmesh._runtime.values.code_names import assigned_names
 from zmesh.exceptions import SerializationError
 
 SAMPLE = 100  # the number of a map's items that are checked
@@ -65,18 +66,24 @@ class _ProcessRoute(Route):
             raise StaysLocal("it starts its workers in its own way")
         if size is not None and size <= 1:
             raise StaysLocal("it has one worker")
+        if not (initializer is None or callable(initializer)):
+            raise StaysLocal("its initializer is invalid")  # the original raises
         self.check_process()
         if str(getattr(initializer, "__module__", "")).startswith("tqdm.") and initializer.__name__ == "set_lock":
             initializer, initargs = None, ()
-        self._initial = initializer, tuple(initargs)
-        self.check(self._initial)
-        if QueueProxy in self.definitions:  # it may serve the queue for ever, and the pool get no call at all
-            raise StaysLocal("its initializer has a queue")
-        self._fork = Fork(context.get_start_method())
         # Only forked workers inherit a handler, but all inherit that the signal is ignored.
         handler = signal.getsignal(signal.SIGINT)
-        is_default = getattr(handler, "handler", handler) is signal.default_int_handler  # a session wraps it
-        self._gets_interrupts = is_default or (handler is not signal.SIG_IGN and context.get_start_method() != "fork")
+        handler = getattr(handler, "handler", handler)  # a session wraps it
+        self._gets_interrupts = handler is not signal.SIG_IGN
+        if handler is signal.default_int_handler or context.get_start_method() != "fork":
+            handler = None
+        self.check((initializer, tuple(initargs), handler))
+        if QueueProxy in self.definitions:  # it may serve the queue for ever, and the pool get no call at all
+            raise StaysLocal("its initializer has a queue")
+        is_of_script = type(initializer) is types.FunctionType and initializer.__module__ == "__main__"
+        self._fork = Fork(context, assigned_names(initializer.__code__) if is_of_script else ())
+        start = worker_start.Start(os.cpu_count(), report.counted_cpus[0], handler, self._fork.random_state)
+        self._initial = worker_start.initialize, (start, initializer, tuple(initargs))
 
     def _check_call(self, call: Any, *, is_map: bool = False) -> None:
         if self._mesh is None:
@@ -109,11 +116,7 @@ class PoolRoute(_ProcessRoute):
         with self.deciding():
             self._prepare(processes, context or sys.modules[package].get_context(), initializer, initargs)
             processes = min(processes or _local_cpus(), _local_cpus())
-            if initializer is None or callable(initializer):
-                initializer, initargs = (
-                    _initialize_later,
-                    (package, initializer or tuple, initargs if initializer else ()),
-                )
+            initializer, initargs = _initialize_later, (package, initializer or tuple, initargs if initializer else ())
         original(pool, processes, initializer, initargs, maxtasksperchild, context)
         if not self.reason:
             pool._processes = self._size or cpus  # libraries divide their work by it
@@ -254,6 +257,8 @@ class JoblibRoute(Route):
                 threads = backend.inner_max_num_threads
                 self._mesh = MeshBackend(nesting_level=backend.nesting_level, inner_max_num_threads=threads)
                 self._mesh.configure(count, parallel, **given)
+                if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+                    interrupts.forward_to(self._mesh._workers)
         local_count = original(backend, min(count, _local_cpus()) if (n_jobs or 0) < 0 else n_jobs, parallel, **options)
         return count if self._mesh else local_count
 

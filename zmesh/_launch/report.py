@@ -8,6 +8,8 @@ import weakref
 from contextvars import ContextVar
 from typing import Any
 
+from zmesh._base.plural import plural
+
 _PID = os.getpid()
 _LAUNCH = "ZMESH_LAUNCH"  # "PID" of the command, or "PID:CPUS" once the mesh's CPUs have been counted
 # Arguments of the interpreters that multiprocessing and loky start.
@@ -16,6 +18,7 @@ _IS_SPAWNED = any(mark in argument for argument in sys.orig_argv for mark in _OF
 
 is_local = ContextVar("is_local", default=False)  # within work that has been found to need this machine
 calls: list[int] = [0]
+counted_cpus: list[int] = [0]  # what `multiprocessing.cpu_count` has last returned for the mesh
 local_pools: dict[str, None] = {}  # a sentence about each
 clusters: list[str] = []  # likewise, about those of dask.distributed
 of_pools: "weakref.WeakSet[Any]" = weakref.WeakSet()  # the locks of the pools' own queues
@@ -78,11 +81,6 @@ def note_local(pool: str, reason: str) -> None:
     local_pools[f"{pool} stayed local, because {reason}"] = None
 
 
-def counted(number: int, noun: str) -> str:
-    """Return a text such as "1 host" or "1,200 calls"."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
-
-
 def print_line(is_command: bool) -> None:
     """Print the summary. The command's subprocesses are silent unless they have used a pool."""
     has_pools = bool(calls[0] or local_pools or clusters)
@@ -91,7 +89,7 @@ def print_line(is_command: bool) -> None:
     hosts = len(getattr(sys.modules.get("zmesh._parallel.worker_proxy"), "used_hosts", ())) if calls[0] else 0
     parts = [*dict.fromkeys(clusters), *local_pools]
     if calls[0] or not clusters:  # those of a cluster are not counted
-        parts.insert(0, f"{counted(calls[0], 'call')} went to {counted(hosts, 'host')}")
+        parts.insert(0, f"{plural(calls[0], 'call')} went to {plural(hosts, 'host')}")
     if not has_pools:
         parts.append("this process used no pool that zmesh knows")
     with contextlib.suppress(OSError):

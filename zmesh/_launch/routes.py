@@ -73,6 +73,8 @@ class _Probe(by_value._Pickler):
             self.route.modules.add(str(value.__module__))
             if cls is types.FunctionType and value.__globals__.get("__name__") == "__main__":
                 self.route.script_names.update(global_names(value.__code__))
+            if value.__module__ == "__main__" and importability.is_bound(value):
+                self.route.script_names.add(value.__qualname__.partition(".")[0])
             if (
                 not is_new
                 and value.__module__ == "__main__"

@@ -53,7 +53,8 @@ class Inheritance:
             if self._is_due and not (session and session.information.get("local")):
                 repeated = {name for name in sys.modules.copy() if name.partition(".")[0] in self._given}
                 modules = self._record_modules() if user_modules() or self._given else {}
-                settings = warning_filters.current(), library_settings.current()
+                settings = getattr(self._given, "settings", None)  # `zmesh launch` has those of spawned workers
+                settings = settings or (warning_filters.current(), library_settings.current())
                 self._state = pickle.dumps((*settings, modules, os.path.expanduser("~"), repeated))
             self._is_due = False
 
