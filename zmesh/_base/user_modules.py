@@ -4,6 +4,8 @@ import functools
 import os
 import sys
 
+# The compiler's functions for annotations. The closure of a class's holds the very namespace of that class.
+ANNOTATORS = ("__annotate__", "__annotate_func__")
 _ZMESH = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
 _ENVIRONMENT = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 

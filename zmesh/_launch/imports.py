@@ -16,6 +16,8 @@ from collections import Counter
 from contextvars import ContextVar
 from typing import Any
 
+from zmesh._base.user_modules import ANNOTATORS
+
 DEPTH = 2
 ITEMS_MAX = 100  # the items of a larger container are not examined in turn
 PIECE_ITEMS = 1 << 16  # of an array, for its checksum
@@ -25,7 +27,7 @@ _ATOMS = {
     *(types.GetSetDescriptorType, types.MemberDescriptorType, types.MethodDescriptorType, types.WrapperDescriptorType),
 }
 _SET_BY_PYTHON = {
-    *("__annotate_func__", "__annotations__", "__annotations_cache__"),
+    *(*ANNOTATORS, "__annotations__", "__annotations_cache__"),
     *("__doc__", "__module__", "__signature__", "__slotnames__"),
 }
 _WITH_CACHES = {"functools", "logging", "threading", "typing", "weakref", "_weakrefset"}  # their objects keep changing

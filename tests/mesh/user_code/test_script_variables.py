@@ -1147,6 +1147,50 @@ def test_an_unpicklable_global_is_allowed_if_the_executors_initializer_reassigns
     """)
 
 
+def test_classes_keep_their_annotations(run):
+    run("""
+        import typing
+
+        class Plain:
+            size: int
+            other: Plain | None
+
+        class Row(typing.TypedDict):
+            item: Plain
+
+        class Pair(typing.NamedTuple):
+            left: float
+
+        class Unresolved:
+            value: OnlyForTypeCheckers
+
+        @zmesh.remote
+        def hints():
+            return [typing.get_type_hints(cls) for cls in (Plain, Row, Pair)], Unresolved.__annotations__
+
+        zmesh.init(num_cpus=1)
+        expected = [{"size": int, "other": Plain | None}, {"item": Plain}, {"left": float}]
+        assert zmesh.get(hints.remote()) == (expected, {"value": "OnlyForTypeCheckers"})
+    """)
+
+
+@pytest.mark.slow
+def test_a_pytree_whose_registration_cannot_be_read_is_refused(run):
+    pytest.importorskip("jax")
+    run("""
+        import gc, jax, pytest
+
+        class Leafless:
+            pass
+
+        jax.tree_util.register_pytree_node(Leafless, lambda _: ((), None), lambda *_: Leafless())
+        gc.get_referents = lambda _: []
+        zmesh.init(num_cpus=1)
+        with pytest.raises(zmesh.exceptions.SerializationError, match="version of JAX"):
+            zmesh.put(Leafless())
+    """)
+
+
 @pytest.mark.slow
 def test_jax_pytrees_and_64_bit_arrays_arrive_unchanged(run):
     pytest.importorskip("jax")

@@ -17,6 +17,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from zmesh._base.user_modules import ANNOTATORS
 from zmesh._runtime.values import registrations
 from zmesh._runtime.values.state import CLASSES
 from zmesh.exceptions import SerializationError
@@ -67,8 +68,10 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
     CLASSES.identities[cls] = identity
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
-    # This attribute cannot be sent because it refers to the namespace of the class body.
-    attributes.pop("__annotate_func__", None)
+    for name in ANNOTATORS:
+        attributes.pop(name, None)
+    if any(map(vars(cls).get, ANNOTATORS)) and "__annotations_cache__" not in attributes:
+        attributes["__annotations_cache__"] = _annotations_of(cls)
     attributes.pop("__slotnames__", None)  # pickling an instance adds this cache, which is no change of the class
     if issubclass(cls, enum.Enum):
         return _recipe_of_enum(cls, attributes, identity)
@@ -88,6 +91,16 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
             name: value for name, value in attributes.items() if getattr(value, "__objclass__", None) is not cls
         }
     return Recipe(create_class, (metaclass, name, bases, namespace, identity, None), attributes, {})
+
+
+def _annotations_of(cls: Any) -> dict[str, Any]:
+    """Evaluate the annotations of a class, which Python defers, without changing the class."""
+    import annotationlib
+
+    try:
+        return dict(cls.__annotate__(annotationlib.Format.VALUE))
+    except Exception:  # such as a name that only type checkers import
+        return annotationlib.call_annotate_function(cls.__annotate__, annotationlib.Format.STRING)
 
 
 def _recipe_of_enum(cls: Any, attributes: dict[str, Any], identity: str) -> Recipe:

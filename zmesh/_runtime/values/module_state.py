@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from zmesh._base.pickling import Call
-from zmesh._base.user_modules import is_zmesh_module
+from zmesh._base.user_modules import ANNOTATORS, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
 from zmesh._runtime.values import by_value, importability, modules
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
@@ -28,8 +28,6 @@ DEPTH_MAX = 3  # how deeply a value that cannot be pickled is split into its ite
 PARTS_MAX = 1000  # a value with more items is not split
 
 _PASSIVE = ("builtins", "abc", "typing")  # the modules of the metaclasses that leave attributes alone
-# The compiler's functions for annotations. The closure of a class's holds the very namespace of that class.
-_ANNOTATORS = ("__annotate__", "__annotate_func__")
 _LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 
 
@@ -199,7 +197,7 @@ class Recorder:
         variables = {}
         for key, value in list(values.items()):
             is_special = str(key).startswith(("__", "_abc_")) and key != "__wrapped__"
-            if type(key) is str and key in _ANNOTATORS:
+            if type(key) is str and key in ANNOTATORS:
                 continue
             if type(key) in PLAIN and (not is_special or self._has_own_code(value)):
                 with contextlib.suppress(AttributeError, RuntimeError, TypeError):  # a proxy without a target

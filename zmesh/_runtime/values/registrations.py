@@ -14,6 +14,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from zmesh.exceptions import SerializationError
+
 # A (function, arguments) pair. Calling `function(cls, *arguments)` registers a class.
 Registration = tuple[Callable[..., object], tuple[Any, ...]]
 
@@ -71,16 +73,24 @@ def _pytree_entry(cls: type[Any]) -> list[Any] | None:
     """Return the fields of a registered dataclass, or the flatten and unflatten functions of another registered class.
 
     The registry is compiled, and shows its contents only to the garbage collector: each class twice, and then those.
+
+    Raises:
+        SerializationError: The class is registered, but this version of JAX does not show that.
     """
-    registry = getattr(sys.modules.get(_TREES), "default_registry", None)
-    if registry is None:
+    is_tree_node = getattr(sys.modules.get("jax.tree_util"), "is_tree_node", None)  # older versions lack it
+    if is_tree_node is not None and not is_tree_node(cls):
         return None
-    parts = gc.get_referents(registry)
+    parts = gc.get_referents(getattr(sys.modules.get(_TREES), "default_registry", None))
     starts = [index for index in range(len(parts) - 1) if parts[index] is parts[index + 1]]
     for start, end in itertools.pairwise([*starts, len(parts)]):
         if parts[start] is cls:
             return parts[start + 2 : end]
-    return None
+    if is_tree_node is None or issubclass(cls, tuple):  # a named tuple needs no registration
+        return None
+    raise SerializationError(
+        f"the pytree {cls.__qualname__} cannot be sent with this version of JAX: define it in a module",
+        cls.__qualname__,
+    )
 
 
 def _pytree_arguments(cls: type[Any], entry: list[Any]) -> tuple[str, tuple[Any, ...]]:
