@@ -525,7 +525,7 @@ def future_orphans(pids: Iterable[int]) -> list[int]:
 
 
 def exited_child() -> tuple[int, int | None]:
-    """The child is reaped at once: Python has `os.waitid` on macOS only from 3.13."""
+    """The child is reaped at once: on macOS, `waitid` may also report one that has only stopped."""
     return os.waitpid(-1, os.WNOHANG)
 
 

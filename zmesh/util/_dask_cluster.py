@@ -5,7 +5,6 @@ import contextlib
 import logging
 import os
 import tempfile
-from dataclasses import replace
 from typing import Any
 
 import dask
@@ -72,10 +71,8 @@ class _Server(ProcessInterface):  # type: ignore[misc]
         slots = sorted((n / cpus, node) for node, cpus in internal.node_cpus().items() for n in range(int(cpus)))
         number = self._options.get("name", 0)
         strategy = NodeAffinitySchedulingStrategy(slots[number % len(slots)][1], soft=True) if slots else "SPREAD"
-        factory: Any = remote(DaskServer)
-        factory = factory.options(num_cpus=0, scheduling_strategy=strategy)
-        factory._description = replace(factory._description, name=f"{internal.DASK_TASK}Server")  # prints get no prefix
-        self._actor = factory.remote()
+        factory: Any = remote(type(f"{internal.DASK_TASK}Server", (DaskServer,), {}))  # its prints get no prefix
+        self._actor = factory.options(num_cpus=0, scheduling_strategy=strategy).remote()
         self.address = await self._actor.start.remote(self._scheduler, dask.config.config, self._options)
         self.node = internal.node_of_actor(self._actor)
         await super().start()

@@ -449,7 +449,6 @@ class Store:
         # Every slice of the memoryview keeps the array alive, so the array's finalizer runs only after the last slice
         # is deleted.
         weakref.finalize(base, _unpin, mapping, release, os.getpid()).atexit = False
-        # NumPy's type stubs do not declare that an array supports the buffer protocol.
         view = memoryview(base)[:nbytes]
         return memoryview(bytearray(view)) if view.readonly and nbytes <= WRITABLE_BYTES_MAX else view
 

@@ -82,7 +82,6 @@ def _own_reducers() -> DispatchTable:
 
     return {cls: reducer for cls, reducer in inherited.items() if copyreg.dispatch_table.get(cls) is not reducer} | {
         types.CodeType: reduce_code,
-        functools.cached_property: lambda lazy: (make_cached_property, (lazy.func, lazy.attrname)),
         typing.NewType: lambda new: (typing.NewType, (new.__name__, new.__supertype__), vars(new)),
         struct.Struct: lambda layout: (struct.Struct, (layout.format,)),
         weakref.WeakKeyDictionary: lambda weak: (weakref.WeakKeyDictionary, (dict(weak),)),
@@ -175,7 +174,7 @@ def open_temporary(name: str, mode: str, encoding: str | None, position: int) ->
 
 
 def make_cached_property(function: Any, name: str | None) -> Any:
-    """Recreate a cached_property. Stored pickles name this function."""
+    """Recreate a cached_property. Only stored pickles name this function."""
     lazy = functools.cached_property(function)
     lazy.attrname = name
     return lazy
