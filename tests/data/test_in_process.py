@@ -1,5 +1,6 @@
 """Small plans run in the calling process, with the results and errors of the mesh."""
 
+import ctypes
 import os
 import subprocess
 import sys
@@ -105,6 +106,23 @@ def test_a_plan_that_grows_too_much_is_left_to_the_mesh(tmp_path, monkeypatch):
     assert pairs.stats().count("join(inner)") == 1
     pairs.write_parquet(tmp_path)
     assert data.read_parquet(tmp_path).count() == 40_000
+
+
+def test_a_write_that_has_begun_is_finished_whatever_the_block_size(tmp_path, monkeypatch):
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 64)
+    rows = data.range(2)
+    rows.write_parquet(tmp_path)
+    assert (ran_here(rows), data.read_parquet(tmp_path).sum("id")) == (True, 1)
+
+
+@pytest.mark.parametrize("source", ["range", "items", "file"])
+def test_writing_to_the_memory_of_a_batch_does_not_change_the_dataset(source, save):
+    rows = {"range": data.range(1), "items": data.from_items([{"id": 0}]), "file": data.read_csv(save("id\n0\n"))}[
+        source
+    ]
+    for batch in rows.iter_batches():
+        ctypes.memset(batch["id"].ctypes.data, 1, 1)  # as a tensor from `torch.from_numpy` can
+    assert (rows.take_all(), ran_here(rows)) == ([{"id": 0}], True)
 
 
 def test_an_error_has_the_form_of_the_mesh(save):

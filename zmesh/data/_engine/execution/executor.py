@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import sys
 from collections import deque
 from collections.abc import Container, Generator, Iterable, Iterator
 from contextlib import closing, suppress
@@ -43,6 +44,7 @@ from zmesh.data._engine.plan import (
     task_cpus,
     with_inputs,
 )
+from zmesh.data._engine.tables.blocks import copy as copy_table
 from zmesh.data._engine.tables.pieces import (
     Block,
     Piece,
@@ -81,6 +83,8 @@ def execute_in_process(node: Node, report: RunStats, rows_max: int | None = None
             blocks = list(execute(node, settings, rows_max))
         if sum(block.bytes for block in blocks) > settings.budget_bytes:
             raise in_process.TooLargeError
+        # A library such as torch may write to a read-only array, which must not change the source for later runs.
+        blocks = [replace(block, ref=copy_table(block.ref, block.bytes)) for block in blocks]
     except Exception:  # unless the plan was too large, the error recurs on the mesh
         report.operators, report.skipped = [], {}
         return None
@@ -92,8 +96,10 @@ def finish_in_process(node: Node, inputs: list[Block], report: RunStats) -> Iter
     """Apply the last step of a plan to the result of `execute_in_process` for its input. It may have side effects."""
     assert isinstance(node, Apply)
     chain = Chain((node.step,), Resources())
+    settings = in_process.ProcessSettings(report)
+    settings.budget_bytes = settings.block_bytes = sys.maxsize  # it is too late to leave the plan to the mesh
     try:
-        yield from in_process.run_pieces(map(Piece.of, inputs), chain, in_process.ProcessSettings(report), None, None)
+        yield from in_process.run_pieces(map(Piece.of, inputs), chain, settings, None, None)
     finally:
         report.end()
 
