@@ -256,12 +256,11 @@ def merge_groups(table: Table, keys: Sequence[str], aggregates: Sequence[Any], *
     mergers = [
         aggregation.AggregateMerger(aggregate, f"{number}.", frame) for number, aggregate in enumerate(aggregates)
     ]
-    merged = _grouped(
-        frame,
-        len(keys),
-        [expression for merger in mergers for expression in merger.expressions()],
-        order=_in_order if sorts else _in_hash_order,
-    )
+    expressions = [expression for merger in mergers for expression in merger.expressions()]
+    if not keys and len(frame) == 1:  # the totals of a small dataset, for which grouping takes most of the time
+        merged = frame.select(expressions)
+    else:
+        merged = _grouped(frame, len(keys), expressions, order=_in_order if sorts else _in_hash_order)
     merged = pl.DataFrame([*merged.get_columns()[: len(keys)], *(merger.result(merged) for merger in mergers)])
     outputs = [*keys, *(aggregate.name for aggregate in aggregates)]
     if len(merged) >= CODED_ROWS_MIN and kernels.fits_frame(table) and all(map(polars_types.is_plain_name, outputs)):
