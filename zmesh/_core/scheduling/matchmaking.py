@@ -158,8 +158,9 @@ class Matchmaking:
         demand.overrides = request.overrides
         demand.stalled_s, demand.actors, demand.avoid = request.stalled_s, request.actors, request.avoid
         demand.hosts, demand.has_new_hosts = dict(request.hosts), bool(request.hosts)
-        for worker in list(demand.attached.values()) if self._node in demand.avoid else ():
-            self.recall(worker)
+        if self._node in demand.avoid:
+            for worker in list(demand.attached.values()):
+                self.recall(worker)
         for peer, epoch in request.returned:
             self._take_back(demand.attached.get(peer), epoch, now)
         missing = self._resources.missing(demand.needs)
@@ -557,16 +558,20 @@ class Matchmaking:
             if is_infeasible and not demand.is_remote and (pool := self._context.pool_for_shape(demand.needs)):
                 demand.waits_for = f"no node has these resources yet; `zmesh pool list` shows what pool {pool} is doing"
             if deficit > 0 and not demand.waits_for:
-                demand.waits_for = IN_USE
-                if (not demand.is_remote or demand.host == self._node) and self._preempt_for(demand, now):
-                    add_to(reserved, demand.needs)
-                    demand.promised += 1
-                    if demand.is_remote:
-                        # No other node can serve this request, so do not decline any of the requested workers.
-                        demand.overflow = 0
-                elif demand.is_remote:
-                    self._claim(demand, deficit, now)
+                self._wait_for_capacity(demand, deficit, now)
         return False
+
+    def _wait_for_capacity(self, demand: ClientDemand, deficit: int, now: float) -> None:
+        """Preempt a worker for a request whose resources are in use, or claim the next ones that become free."""
+        demand.waits_for = IN_USE
+        if (not demand.is_remote or demand.host == self._node) and self._preempt_for(demand, now):
+            add_to(self._reserved, demand.needs)
+            demand.promised += 1
+            if demand.is_remote:
+                # No other node can serve this request, so do not decline any of the requested workers.
+                demand.overflow = 0
+        elif demand.is_remote:
+            self._claim(demand, deficit, now)
 
     def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
         """Fork or reassign workers for a request whose resources are free. `wanted` is the maximum number of workers.
@@ -699,15 +704,16 @@ class Matchmaking:
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
         """Return an idle, compatible worker to reassign from another resource request of the same job, or None."""
         for other in self.demands.values():
-            for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
-                needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
-                if (
-                    worker.state is ATTACHED
-                    and _is_compatible(worker, demand)
-                    and needless
-                    and not (worker.is_waiting or self.executes(worker))
-                ):
-                    return worker
+            if other is not demand and other.job == demand.job:
+                for worker in other.attached.values():
+                    needless = other.deficit < 0 or now - worker.attached_s >= self._limits.fresh_s
+                    if (
+                        worker.state is ATTACHED
+                        and _is_compatible(worker, demand)
+                        and needless
+                        and not (worker.is_waiting or self.executes(worker))
+                    ):
+                        return worker
         return None
 
     def _detach(self, worker: Worker, demand: ClientDemand | None) -> None:

@@ -515,9 +515,7 @@ class Spilling:
         if not self.disk_bytes_max or len(self._wanted) > WANTED_MAX // 2:
             return
         waiting = sum(waiter.nbytes for waiter in self._waiters.values())
-        need = self.used_bytes - int(self.capacity_bytes * SPILL_ABOVE)
-        need = max(need, self.used_bytes + waiting - self.capacity_bytes if waiting else 0)
-        need -= sum(cell.size for cell in self._wanted.values() if cell.wanted)
+        need = self._bytes_to_spill(waiting)
         if need <= 0:
             return
         if now < self._disk_retry_s:
@@ -551,6 +549,12 @@ class Spilling:
         self._orders += [AskUnmap(peer, segments) for peer, segments in asked.items()]
         for segment, cell in chosen:
             self._spill_if_unmapped(segment, cell, now)
+
+    def _bytes_to_spill(self, waiting: int) -> int:
+        """Return how much more must be selected, given the bytes that writers are waiting for."""
+        need = self.used_bytes - int(self.capacity_bytes * SPILL_ABOVE)
+        need = max(need, self.used_bytes + waiting - self.capacity_bytes if waiting else 0)
+        return need - sum(cell.size for cell in self._wanted.values() if cell.wanted)
 
     def _note_busy(self, segment: int, cell: SegmentState) -> None:
         self._busy[segment] = cell
@@ -674,9 +678,10 @@ class Spilling:
         if waited_s < DISK_HANGS_S:
             return
         nbytes = max(cell.nbytes for cell in self._cells.values() if cell.writing or cell.state is READING)
-        for number in list(self._waiters) if waited_s >= DISK_HANGS_S + nbytes / SLOW_DISK_BYTES_PER_S else ():
-            if (waiter := self._waiters.pop(number, None)) is not None:
-                waiter.then(SPILL, f"the spill directory has not completed a write for {waited_s:.0f} s")
+        if waited_s >= DISK_HANGS_S + nbytes / SLOW_DISK_BYTES_PER_S:
+            for number in list(self._waiters):
+                if (waiter := self._waiters.pop(number, None)) is not None:
+                    waiter.then(SPILL, f"the spill directory has not completed a write for {waited_s:.0f} s")
 
     def _maps_segments(self, number: int, waiter: _Waiter) -> bool:
         """Return whether the process behind a request for space has any segments mapped.

@@ -162,21 +162,31 @@ class Lineage:
             self._trim()
 
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
-        args, inputs = task.args, task.inputs
-        recipe.args = args
+        args = recipe.args = task.args
         args_seq: int | None = None
         if type(args) is bytes:
             nbytes = len(args)
         else:
             _, nbytes, _, args_seq = args
         recipe.nbytes = RECIPE_BYTES + nbytes
-        for entry in inputs.held if inputs is not None else ():
+        if task.inputs is not None:
+            self._keep_inputs(recipe, task.inputs, args_seq)
+        for entry in recipe.internal:
+            entry.refs += 1
+            self._nbytes += 0 if entry in self._internal else entry.value[1]
+            self._internal[entry] = self._internal.get(entry, 0) + 1
+        self._runnable[recipe.seq] = recipe
+        self._nbytes += recipe.nbytes
+
+    def _keep_inputs(self, recipe: LineageRecord, inputs: Inputs, args_seq: int | None) -> None:
+        """Record the objects that a task needs. `args_seq` identifies the one that holds its large arguments."""
+        for entry in inputs.held:
             if entry.seq == args_seq and not _is_borrowed(entry):
                 entry.refs += 1
                 recipe.large = entry
             else:
                 recipe.nested.append(entry)
-        for entry in inputs.deps if inputs is not None else ():
+        for entry in inputs.deps:
             parent = self._recipes.get(entry.seq)
             if entry.status == INLINE:
                 recipe.deps.append(Entry(0, 0, INLINE, entry.value))
@@ -187,16 +197,10 @@ class Lineage:
                 parent.children += 1
             else:
                 recipe.deps.append(entry)
-        if inputs is not None and inputs.internal:
+        if inputs.internal:
             # One that contains refs is not kept, because lineage must not keep actors alive.
             stored = [entry for entry in inputs.internal if entry.status == STORED]
             recipe.internal = [entry for entry in stored if entry.share is None or not entry.share.inside]
-        for entry in recipe.internal:
-            entry.refs += 1
-            self._nbytes += 0 if entry in self._internal else entry.value[1]
-            self._internal[entry] = self._internal.get(entry, 0) + 1
-        self._runnable[recipe.seq] = recipe
-        self._nbytes += recipe.nbytes
 
     def _trim(self) -> None:
         while self._nbytes > LINEAGE_BYTES_MAX:
@@ -523,11 +527,12 @@ class Lineage:
         tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
         inputs = task.inputs
         tickets = []
-        for entry in (*inputs.deps, *inputs.held) if inputs is not None else ():
-            if entry.status == STORED:
-                segment, _, producer = entry.value
-                if tried.pop(self._references.lend(entry), None) == (segment, producer):
-                    tickets.append(self._ticket(entry))
+        if inputs is not None:
+            for entry in (*inputs.deps, *inputs.held):
+                if entry.status == STORED:
+                    segment, _, producer = entry.value
+                    if tried.pop(self._references.lend(entry), None) == (segment, producer):
+                        tickets.append(self._ticket(entry))
         self._tasks.starved(task, tickets, now)
 
     def _ticket(self, entry: Entry) -> Entry:
