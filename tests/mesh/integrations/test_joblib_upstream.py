@@ -15,6 +15,7 @@ upstream = pytest.importorskip("joblib.test.test_parallel")
 EXCLUDED = {  # {excluded test: reason}
     "test_auto_memmap_on_arrays_from_generator": "arrays are objects of the mesh, not files",
     "test_memmapping_leaks": "the same",
+    "test_backend_batch_statistics_reset": "it reads the attributes with which joblib sizes its own batches",
     "test_multiple_generator_call_separated_gc": "is for the backends that it names",
     "test_nested_parallelism_limit": "the same",
     "test_nested_parallel_warnings": "the same",
