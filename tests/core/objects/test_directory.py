@@ -99,6 +99,13 @@ def test_node_sends_the_value_of_a_registered_object_to_a_client_that_fetches_it
     assert harness.take_sent() == [(A, Ack(7)), (B, Fetched([(OID, INLINE, b"v")]))]
 
 
+def test_the_locations_of_several_objects_share_one_reply(harness: Harness) -> None:
+    objects = [(object_id(A, seq), STORED, (seq, 1000, A)) for seq in (1, 2, 3)]
+    harness.directory.promote(A, 7, [(*fields, []) for fields in objects])
+    harness.directory.fetch(B, [oid for oid, _, _ in objects])
+    assert harness.take_sent() == [(A, Ack(7)), (B, Fetched(objects))]
+
+
 def test_inline_values_are_sent_to_remote_holders_before_the_node_exits(harness: Harness) -> None:
     far, small, large, alone = FAR + b"client..", OID, object_id(A, 2), object_id(A, 3)
     harness.living[far] = True

@@ -102,7 +102,8 @@ def test_owner_node_copies_shared_objects_from_a_draining_node(host: Host) -> No
     host.core.member_down(LEAVER, "it left", 0.0)
     host.effects.clear()
     host.receive(E, m.Fetch([oid, inline, elsewhere]))
-    assert [answer.objects[0][1] for answer in host.take_sent(E)] == [m.STORED, m.INLINE, m.STORED]
+    statuses = [status for answer in host.take_sent(E) for _, status, _ in answer.objects]
+    assert statuses == [m.STORED, m.INLINE, m.STORED]
     host.receive(E, m.Pull([(oid, *PLACE)]))
     assert host.take_sent(E)[-1] == m.Pulled([(oid, m.STORED, HERE)])
     host.receive(E, m.ReleaseCopies([(oid, True)]))
@@ -178,7 +179,8 @@ def test_objects_not_yet_copied_are_lost_if_the_draining_node_dies(host: Host) -
     assert host.take_sent(GOING) == []
     host.effects.clear()
     host.receive(E, m.Fetch([here, away]))
-    assert [answer.objects[0][1] for answer in host.take_sent(E)] == [m.STORED, m.STORED], "its owner lives"
+    statuses = [status for answer in host.take_sent(E) for _, status, _ in answer.objects]
+    assert statuses == [m.STORED, m.STORED], "its owner lives"
     host.effects.clear()
     host.receive(E, Missing([(away, PLACE[0], PLACE[2])]))
     assert host.take_sent(D) == [Missing([(away, PLACE[0], PLACE[2])])]

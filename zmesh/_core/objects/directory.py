@@ -291,6 +291,8 @@ class Directory:
                 self._effects.append(Send(peer, Fetched([(oid, *_lost(oid))])))
             elif record.status == PENDING:
                 record.waiters[peer] = True
+            elif record.status == STORED:  # unlike values, many locations fit into one message
+                Send.merge(self._effects, peer, Fetched([(oid, STORED, record.value)]))
             else:
                 self._effects.append(Send(peer, Fetched([(oid, record.status, record.value)])))
 

@@ -381,7 +381,7 @@ class References:
         share = entry.share
         if share is not None and share.oid is not None and entry.status == PENDING and not share.sent:
             share.sent = True
-            self._effects.append(Send(home_of(share.oid), Fetch([share.oid])))
+            Send.merge(self._effects, home_of(share.oid), Fetch([share.oid]))
 
     def fetched(self, objects: list[Any]) -> list[Entry]:
         """Apply the values in a Fetched message, and return the objects that they resolved."""
