@@ -366,10 +366,11 @@ def test_spawned_workers_keep_their_own_generators(run, tmp_path, source):
 
 
 TOP = """
-import decimal, enum, functools, logging, random, warnings, numpy
+import decimal, enum, functools, logging, random, types, warnings, numpy
 from tool import settings, work
 settings.FACTOR = 3
 log, LIMIT, TABLE, shift = logging.getLogger(__name__), 1, {"a": numpy.arange(3)}, None
+scale, VIEW = lambda x: x, types.MappingProxyType({"a": 1})
 class Config:
     size = 1
 class Kind(enum.Enum):
@@ -382,7 +383,7 @@ def start(value):
     shift = value
 def of_script(_):
     log.debug("")
-    return cached(), TABLE["a"].sum(), Config.size, Kind.ONE.value, shift
+    return cached(), TABLE["a"].sum(), Config.size, Kind.ONE.value, shift, scale(1), VIEW["a"]
 def of_instance(config):
     return config.size
 def of_settings(_):
@@ -397,6 +398,8 @@ UNDER_THE_GUARD = {  # {name: (what the program does there, the call, a part of 
     "nothing": ("pass", "of_script, 0", "1 call went"),
     "the initializer": ("start(2)", "of_script, 0", "1 call went"),
     "a global": ("LIMIT = 2", "of_script, 0", "another value of `LIMIT`"),
+    "a lambda": ("scale = lambda x: 2 * x", "of_script, 0", "another value of `scale`"),
+    "a view": ("VIEW = types.MappingProxyType({'a': 2})", "of_script, 0", "another value of `VIEW`"),
     "an array": ("TABLE['a'][0] = 9", "of_script, 0", "another value of `TABLE`"),
     "a class": ("Config.size = 2", "of_instance, Config()", "another value of `Config`"),
     "a package": ("settings.Limits.top = 100; settings.HANDLE = 1", "work.work, 1", "1 call went"),
@@ -444,8 +447,9 @@ def test_workers_count_as_many_cpus_as_the_program(run):
         def counts():
             return mp.cpu_count(), os.cpu_count()
         if __name__ == "__main__":
-            with Pool(mp.cpu_count()) as pool:
-                print(pool.apply(counts))
+            with Pool(2) as pool:
+                assert pool.apply(counts) == counts()
+                print(counts())
         """
     assert run(program, ZMESH, "launch", PYTHON_CPU_COUNT="77").stdout == "(3, 77)\n"
 

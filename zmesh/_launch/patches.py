@@ -84,8 +84,7 @@ def _patch_context(module: Any) -> None:
 
     @functools.wraps(own_count := module.BaseContext.cpu_count)
     def cpu_count(context: Any) -> Any:
-        report.counted_cpus[0] = report.mesh_cpus() if report.is_launched() else report.inherited_cpus()
-        return report.counted_cpus[0] or own_count(context)
+        return (report.mesh_cpus() if report.is_launched() else report.inherited_cpus()) or own_count(context)
 
     module.BaseContext.cpu_count = cpu_count
     _wrap(module.BaseContext, "Manager", manager)

@@ -18,7 +18,6 @@ _IS_SPAWNED = any(mark in argument for argument in sys.orig_argv for mark in _OF
 
 is_local = ContextVar("is_local", default=False)  # within work that has been found to need this machine
 calls: list[int] = [0]
-counted_cpus: list[int] = [0]  # what `multiprocessing.cpu_count` has last returned for the mesh
 local_pools: dict[str, None] = {}  # a sentence about each
 clusters: list[str] = []  # likewise, about those of dask.distributed
 of_pools: "weakref.WeakSet[Any]" = weakref.WeakSet()  # the locks of the pools' own queues

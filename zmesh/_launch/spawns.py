@@ -18,6 +18,8 @@ from zmesh._launch import imports
 from zmesh._runtime.program import library_settings, warning_filters
 
 _SCRIPT = ("__main__", "__mp_main__")
+# Calls can take these to the mesh, although the standard pickler rejects them.
+_VIEWS = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
 
 
 class Spawned(NamedTuple):
@@ -65,7 +67,8 @@ def _describe(writer: Any, is_first: bool) -> None:
     """In a new process: send its state. Of the second, only the generators are needed."""
     settings, generators = (warning_filters.current(), library_settings.current()), global_generators()
     variables = {"__main__": imports.globals_of("__main__")}
-    variables |= {name: imports.changed_since_import(name, imports.globals_of(name)) for name in imports.modules()}
+    if is_first:
+        variables |= {name: imports.changed_since_import(name, imports.globals_of(name)) for name in imports.modules()}
     digests = {
         module: {name: digest(value) for name, value in values.items() if is_first and str(name)[:2] != "__"}
         for module, values in variables.items()
@@ -104,7 +107,12 @@ class _Describer(pickle.Pickler):
         is_by_value = is_definition and (value.__module__ in _SCRIPT or "<" in value.__qualname__)
         if is_by_value and cls is types.FunctionType:
             cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
-            return str, (value.__qualname__,), (value.__defaults__, value.__kwdefaults__, cells, vars(value))
+            state = value.__code__, value.__defaults__, value.__kwdefaults__, cells, vars(value)
+            return str, (value.__qualname__,), state
+        if cls is types.CodeType:  # not its file, whose path may be spelled differently
+            return str, (value.co_code,), (value.co_firstlineno, value.co_names, value.co_consts)
+        if cls in _VIEWS:
+            return str, (cls.__name__,), [list(value.items() if cls is types.MappingProxyType else value)]
         if is_by_value:
             attributes = {name: part for name, part in vars(value).items() if _is_data(name, part)}
             return str, (value.__qualname__,), attributes

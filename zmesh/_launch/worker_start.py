@@ -13,7 +13,7 @@ class Start(NamedTuple):
 
     Attributes:
         cpus, mesh_cpus: What `os.cpu_count` and `multiprocessing.cpu_count` return in the program, which may divide its
-            work by them. The latter is 0 unless the program has asked.
+            work by them.
         on_interrupt: The program's own handler for SIGINT, if they inherit one.
         random_state: That of the module `random`, if they all start with the same.
     """
@@ -27,10 +27,9 @@ class Start(NamedTuple):
 def initialize(start: Start, initializer: Callable[..., object] | None, initargs: tuple[Any, ...]) -> None:
     """Give this worker that state, and call the pool's initializer."""
     vars(os)["cpu_count"] = lambda: start.cpus
-    if start.mesh_cpus:
-        context: Any = multiprocessing.context.BaseContext
-        context.cpu_count = lambda _: start.mesh_cpus
-        vars(multiprocessing)["cpu_count"] = lambda: start.mesh_cpus
+    context: Any = multiprocessing.context.BaseContext
+    context.cpu_count = lambda _: start.mesh_cpus
+    vars(multiprocessing)["cpu_count"] = lambda: start.mesh_cpus
     if start.on_interrupt is not None:
         signal.signal(signal.SIGINT, start.on_interrupt)
     if start.random_state is not None:
