@@ -87,6 +87,13 @@ def test_a_result_that_may_be_wrong_now_is_reported_and_computed_again(old_pytho
     assert run(tmp_path, sys.executable, "main.py").stdout == f"[22, {sys.version_info.minor}]\n"
 
 
+@pytest.mark.parametrize("end", ["raise SystemExit(3)", "pass"])
+def test_the_program_is_not_run_again_if_the_first_run_fails_or_finds_nothing(old_python, tmp_path, end):
+    (tmp_path / "main.py").write_text(f"with open('runs', 'a') as file: file.write('x')\n{end}")
+    assert "it must succeed" in migrate(tmp_path, old_python, "memo", "main.py", status=1)
+    assert (tmp_path / "runs").read_text() == "x"
+
+
 def test_stores_and_studies_are_converted_only_with_their_source(old_python, program, tmp_path):
     run(tmp_path, old_python, program, "write")
     run(tmp_path, sys.executable, program, "open_instances")

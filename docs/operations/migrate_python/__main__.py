@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import json
+import mmap
 import os
 import shutil
 import sqlite3
@@ -29,6 +30,12 @@ def migrate_memo(old_python: str, program: list[str]) -> Iterator[tuple[str, str
             variables = {"PYTHONPATH": path, "ZMESH_NODE": "local", "ZMESH_MIGRATION": json.dumps([records, earlier])}
             if status := subprocess.call([python, *program], env=os.environ | variables):
                 yield f"the remaining results of {program[0]}", f"it has exited with {status} under {python}"
+            if not earlier and (status or not any(Path(records).glob("*.old"))):  # the second run would compute them
+                yield (
+                    program[0],
+                    f"it must succeed, and call a function with memo=, under {python}",
+                )
+                return
         for record in sorted(Path(records).glob("*.old")):
             name, _ = json.loads(record.read_text())
             if record.with_suffix(".problem").exists():
@@ -66,18 +73,26 @@ def migrate_files(migration: Migration, paths: list[Path]) -> Iterator[tuple[str
 
 
 def _convert_file(migration: Migration, file: Path, original: Path) -> None:
-    content = file.read_bytes()
-    if b"cloudpickle" not in content or (converted := migration.file(content)) == content:
+    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
+        if mapped.find(b"cloudpickle") < 0:
+            return
+        content = mapped.read()
+    if (converted := migration.file(content)) == content:
         return
     original.parent.mkdir(parents=True, exist_ok=True)
+    original.touch(0o600)
     shutil.copy2(file, original)
     partial = file.with_name(f"{file.name}.{os.getpid()}.partial")
-    partial.write_bytes(converted)
-    shutil.copystat(file, partial)
-    for path in original, partial:
-        with path.open("rb") as written:
-            os.fsync(written.fileno())
-    partial.replace(file)
+    try:
+        partial.touch(0o600)
+        partial.write_bytes(converted)
+        shutil.copystat(file, partial)
+        for path in original, partial:
+            with path.open("rb") as written:
+                os.fsync(written.fileno())
+        partial.replace(file)
+    finally:
+        partial.unlink(missing_ok=True)
 
 
 def _convert_study(migration: Migration, file: Path, original: Path) -> None:
