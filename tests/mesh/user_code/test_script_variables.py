@@ -1135,6 +1135,7 @@ def test_an_unpicklable_global_is_allowed_if_the_executors_initializer_reassigns
     run("""
         import sqlite3, threading
 
+        zmesh.init()  # forked workers would inherit them
         connection, lock = sqlite3.connect(":memory:"), threading.Lock()
 
         def connect():

@@ -150,7 +150,7 @@ def per_host_directories(named: Sequence[str]) -> list[str]:
     for path in paths:
         if not is_text(path):
             raise ConfigError(f"{PER_HOST_VARIABLE} names {path!a}, whose path is not valid UTF-8")
-        if path in named and JOB_FENCE_VARIABLE not in os.environ:  # a job may share a directory of its host
+        if path in named and "ZMESH_JOB" not in os.environ:  # a job may share a directory of its host
             raise ConfigError(f"{path} is both shared and in {PER_HOST_VARIABLE}. Remove it from one of the two")
     return [path for path in paths if path not in named]
 
