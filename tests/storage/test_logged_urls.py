@@ -70,3 +70,44 @@ def test_a_workers_retries_show_no_password(tmp_path, url, kind):
     assert "retrying" in logged
     assert "hunter2" not in logged
     assert base64.b64encode(b"user:hunter2").decode() not in logged
+
+
+READING = """
+import sys, traceback, zmesh.data
+url, reader, options = sys.argv[1:]
+for step in lambda data: data, lambda data: data.map(lambda row: 1 // 0), lambda data: data.count() and data:
+    try:
+        data = step(getattr(zmesh.data, reader)(url.replace("/data", "/bad.dat"), **eval(options)))
+        data.take_all()
+        print(data.errors())
+    except Exception:
+        traceback.print_exc()
+"""
+
+
+class SendsBadData:
+    def do_HEAD(self):
+        self.send_response(200)
+        self.send_header("Content-Length", "9")
+        self.end_headers()
+
+    def do_GET(self):
+        self.do_HEAD()
+        self.wfile.write(b"a,b\n\xff,1,2")
+
+
+@pytest.mark.parametrize(
+    ("reader", "options"),
+    [
+        *((f"read_{kind}", "{}") for kind in ("binary_files", "csv", "json", "parquet", "text")),
+        ("read_json", "{'on_error': 'skip'}"),
+    ],
+)
+@pytest.mark.expects_warnings("data.skipped_rows")
+def test_the_errors_of_a_dataset_show_no_password(tmp_path, url, reader, options, monkeypatch):
+    monkeypatch.setattr(EverySecondRequestFails, "do_GET", SendsBadData.do_GET)
+    monkeypatch.setattr(EverySecondRequestFails, "do_HEAD", SendsBadData.do_HEAD, raising=False)
+    command = [sys.executable, "-c", READING, url, reader, options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert "bad.dat" in done.stdout + done.stderr
+    assert "hunter2" not in done.stdout + done.stderr

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from zmesh._base.urls import redact
 from zmesh.data._engine.base.aliases import SkippedRecord
 
 _local = threading.local()
@@ -118,7 +119,7 @@ def record_skipped(
         text = f"{type(error).__name__}: {error}"[:ERROR_TEXT_MAX]
         if shown is not None:
             text += f" at {shown}"
-        records.append((row_of_piece, {"file": where, "row": row, "text": text}))
+        records.append((row_of_piece, {"file": redact(where), "row": row, "text": redact(text)}))
 
 
 def record_fallback(step: str, reason: str) -> None:
@@ -145,8 +146,8 @@ def track_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[
         first: The number of their first row in the file, or None if it is unknown.
     """
     diagnostics = getattr(_local, "notes", None) or Diagnostics()  # a program may call a `ReadTask` itself
-    diagnostics.files.append(FileStart(diagnostics.rows, path, first))
-    diagnostics.file = path
+    diagnostics.file = redact(path)
+    diagnostics.files.append(FileStart(diagnostics.rows, diagnostics.file, first))
     for table in tables:
         yield table
         diagnostics.rows += len(table)
@@ -156,8 +157,8 @@ def track_files(lengths: Iterable[tuple[str, int]]) -> None:
     """Record that the next rows of the piece are those of whole files, given the path and row count of each."""
     diagnostics = _local.notes
     for path, rows in lengths:
-        diagnostics.files.append(FileStart(diagnostics.rows, path, 0))
-        diagnostics.file = path
+        diagnostics.file = redact(path)
+        diagnostics.files.append(FileStart(diagnostics.rows, diagnostics.file, 0))
         diagnostics.rows += rows
 
 

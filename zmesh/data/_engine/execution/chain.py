@@ -22,6 +22,7 @@ import pyarrow as pa
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._api.failing_hosts import report_caught
+from zmesh._base.urls import redacted_errors
 from zmesh.data._engine.base import allocators
 from zmesh.data._engine.base.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.base.task_context import (
@@ -98,6 +99,12 @@ class _BufferedTable(NamedTuple):
     file: str
 
 
+def _redacted(tables: Iterable[Table | Frame]) -> Iterator[Table | Frame]:
+    """A reader's errors name its file, whose URL may have credentials."""
+    with redacted_errors():
+        yield from tables
+
+
 class _ChainInput:
     """Feeds the input to a chain in growing slices until the chain has produced a full block.
 
@@ -111,7 +118,7 @@ class _ChainInput:
         self, tables: Iterable[Table | Frame], steps: Sequence[Step], task: TaskContext, rows_max: int | None
     ) -> None:
         self._tables, self._start, self._block_bytes, self._max_bytes = (
-            tables,
+            _redacted(tables),
             task.start,
             task.block_bytes,
             task.max_bytes,

@@ -11,6 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from zmesh._base.urls import redacted_errors
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.base.task_context import TaskContext, collect_diagnostics
 from zmesh.data._engine.execution import in_process
@@ -229,6 +230,7 @@ def _as_floats(names: list[str], table: Table, task: TaskContext) -> Any:
     return as_floats(table, names)
 
 
+@redacted_errors()
 def _known_schemas(node: Node, settings: RunSettings, sizes: SizeHints) -> list[Any]:
     """Return the block schemas of a plan that are known without running a step."""
     if isinstance(node, Materialized):
@@ -289,9 +291,10 @@ def _size_hints(chains: list[Chain], settings: RunSettings, allow_few_blocks: bo
 def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Iterator[Piece]:
     """Yield the input pieces for the first chain above a source."""
     if isinstance(node, Read):
-        if node.inference is not None:
-            _infer_schema(node, node.inference, settings, sizes)
-        yield from node.pieces(sizes)
+        with redacted_errors():
+            if node.inference is not None:
+                _infer_schema(node, node.inference, settings, sizes)
+            yield from node.pieces(sizes)
     elif isinstance(node, JoinNode):
         yield from _join_pieces(node, settings)
     elif isinstance(node, Exchange):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.urls import redact
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.base.task_context import record_skipped, track_file
 from zmesh.data._engine.conversion import arrow_numpy
@@ -72,7 +73,8 @@ def whole_file_pieces(read: Reader, kind: str, files: Sequence[File], wanted: in
 
 def describe_files(files: Sequence[File]) -> str:
     """Return a short description of files for messages."""
-    return files[0].path if len(files) == 1 else f"{files[0].path} and {len(files) - 1} more files"
+    first = redact(files[0].path)
+    return first if len(files) == 1 else f"{first} and {len(files) - 1} more files"
 
 
 def piece_bytes(total: int, wanted: int, sizes: SizeHints, expansion: int = 1) -> float:
@@ -97,8 +99,8 @@ def read_files(read: Reader, files: Sequence[File], first: int | None = 0) -> It
             if file.skips and is_corruption(error):
                 record_skipped(file.path, None, error)
                 continue
-            if file.path not in str(error):
-                error.add_note(f"zmesh.data: while reading {file.path}")
+            if (shown := redact(file.path)) not in str(error):
+                error.add_note(f"zmesh.data: while reading {shown}")
             raise
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from zmesh._base.urls import redact
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.base.task_context import collect_diagnostics
 from zmesh.data._engine.conversion import arrow_numpy
@@ -137,7 +138,9 @@ class SchemaInference:
         """Return pieces that call `scan` for each range. Errors are left for the execution to report."""
         groups = files.spans(self.kind, scanned_files, self.wanted, sizes, cut)
         lenient = [[(replace(prepare(file), skips=True), span) for file, span in group] for group in groups]
-        return [Piece(partial(_scan_all, scan, group, self.bundling), origin=group[0][0].path) for group in lenient]
+        return [
+            Piece(partial(_scan_all, scan, group, self.bundling), origin=redact(group[0][0].path)) for group in lenient
+        ]
 
     def reads(
         self,

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from zmesh._base.urls import redacted_errors
 from zmesh.data._engine.base.lazy_modules import pl
 from zmesh.data._engine.base.task_context import record_fallback, record_skipped
 from zmesh.data._engine.computation import kernels, polars_expressions
@@ -526,6 +527,7 @@ def _footers(files: Sequence[File]) -> Iterator[tuple[File, Any]]:
             yield from zip(batch, threads.map(_footer, batch), strict=True)
 
 
+@redacted_errors()
 def _footer(file: File) -> Footer | None:
     """Return the footer of a file, or None if the file is corrupt and is to be skipped."""
     try:
