@@ -210,6 +210,7 @@ def fetch(job_id: str, name: str) -> None:
     this machine lacks the job's directory, they go into the current one.
     """
     from zmesh._jobs.client import JobNotFoundError
+    from zmesh._jobs.record import IN_PLACE
 
     try:
         record = _jobs(name).find(job_id)
@@ -219,6 +220,10 @@ def fetch(job_id: str, name: str) -> None:
     else:
         if not record.is_finished:
             raise ConfigError(f"job {job_id} has not finished: wait for it with `zmesh job wait {job_id}`")
+        upload = record.order.upload
+        if upload is not None and all(directory.state == IN_PLACE for directory in upload.directories):
+            _note(f"there is nothing to fetch: the job has run in {upload.root} itself")
+            return
         if (is_complete := _fetch(job_id, record)) is None:
             raise MeshError(
                 f"no running host has files of job {job_id}: they were fetched already, its host is down, or that host "

@@ -88,6 +88,15 @@ def test_a_job_gets_sigterm_and_moves_when_its_host_leaves(nodes: Nodes, tmp_pat
     assert run_zmesh("job", "logs", job, "--node", second).count(moved) == 3
 
 
+def test_fetching_a_job_that_ran_in_the_users_own_directory_succeeds(nodes, tmp_path, monkeypatch):  # noqa: F811
+    node = ("--node", nodes.start(num_cpus=1).name)
+    monkeypatch.chdir(tmp_path)
+    job = run_zmesh("job", "submit", *node, "--", "touch made").strip()
+    run_zmesh("job", "wait", *node, job)
+    run_zmesh("job", "fetch", *node, job)
+    assert (tmp_path / "made").exists()
+
+
 def test_run_follows_its_command_and_the_client_submits_stops_and_deletes_jobs(nodes, tmp_path):  # noqa: F811
     node = nodes.start(num_cpus=1)  # a job that connects to the mesh must release its CPU for its own tasks
     (tmp_path / "work").mkdir()
