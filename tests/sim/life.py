@@ -25,6 +25,7 @@ KEPT = {
     "submission._times._seqs": "a time for every few tasks, and a few thousand at most",
     "submission._times._times": "the same",
     "monitoring._failures._kept": "the latest failures",
+    "monitoring._reports._dead_actors": "the latest dead actors",
     "specs.data": "functions live as long as the program",
     "victim.queues": "one for each shape",
     "victim.totals": "grows with the mesh",
