@@ -97,10 +97,15 @@ def test_a_key_that_only_the_program_has_is_an_error(served):
 
 
 @pytest.mark.parametrize("more", ["", LOCK, CLASS])
-def test_an_import_may_compute_another_state(served, caplog, more):
-    app, shop = served(SOURCE + "import os\napp.state.host = os.urandom(8)\n" + more)
-    assert app is shop.app
-    assert not caplog.text
+def test_a_state_that_each_import_computes_is_an_error_since_it_looks_like_a_change(served, more):
+    with pytest.raises(ConfigError, match=r"state\.host then differs.*lifespan"):
+        served(SOURCE + "import os\napp.state.host = os.urandom(8)\n" + more)
+
+
+def test_a_guard_in_an_object_of_the_state_is_not_dropped(served):
+    source = SOURCE + "import types\napp.state.settings = types.SimpleNamespace(requires_key=False)\n" + CLASS
+    with pytest.raises(ConfigError, match=r"state\.settings then differs"):
+        served(source, lambda shop: setattr(shop.app.state.settings, "requires_key", True))
 
 
 def test_an_app_that_the_driver_has_wrapped_is_copied_unless_the_module_uses_its_parts(served):

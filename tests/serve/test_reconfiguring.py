@@ -193,6 +193,22 @@ def test_timeouts_and_errors_reach_reconfigure_and_end_the_pause():
     asyncio.run(main())
 
 
+def test_an_assignment_is_noticed_in_a_slot_and_at_the_address_of_the_old_object():
+    class Model:
+        pass
+
+    class Served:
+        __slots__ = ("model",)
+
+    served = Served()
+    served.model = Model()
+    before = reconfiguring._attributes_of(served)
+    assert reconfiguring._attributes_of(served) == before
+    served.model = None
+    served.model = Model()
+    assert reconfiguring._attributes_of(served) != before
+
+
 def test_reconfigure_can_free_the_old_model():
     class Frees(Base):
         def __init__(self):

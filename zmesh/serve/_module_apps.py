@@ -2,8 +2,7 @@
 
 A copy has its own state, middleware arguments and dependency objects, while the module's functions keep using the
 originals. But the import lacks what the driver changed afterwards, which may be a guard. So the driver sends an outline
-of the app, and a difference is an error. The exception is an entry of the state that each import computes anew, such as
-a start time.
+of the app, and a difference is an error.
 
 An app that no module holds is copied. That is an error if it contains an object that a module's functions use.
 """
@@ -25,7 +24,6 @@ from zmesh._base.pickling import Call
 from zmesh.exceptions import ConfigError, SerializationError
 from zmesh.serve._module_variables import (
     importable_modules,
-    literal_targets,
     user_modules,
 )
 from zmesh.serve._nested_apps import app_classes, is_router, nested_apps
@@ -34,7 +32,6 @@ from zmesh.serve.deployment import INGRESS, DeploymentPlan, is_asgi
 _pickling = threading.RLock()  # held while a class may have a placeholder for its app
 _NOT_SETTINGS = ("routes", "state", "user_middleware", "dependency_overrides", "middleware_stack", "openapi_schema")
 _NEVER_COPIED = (type, types.FunctionType, types.ModuleType, tuple, frozenset, bytes, enum.Enum, logging.Logger)
-_PLAIN = (bool, str, bytes, list, tuple, set, dict)
 _REMEDY = "Complete the app in its module, or pass serve.ingress a function that builds it"
 
 Outline = tuple[tuple[str, str], ...]  # (description, fingerprint) of each part of an app
@@ -218,21 +215,10 @@ def _import_app(origin: _Origin) -> Any:
         lacking = next(iter(missing)) if outline else "its definition"
         raise ConfigError(f"replicas import {label}, which then lacks {lacking}. {_REMEDY}")
     app, expected, actual = namespace[variable], Counter(origin.outline), Counter(outline)
-    for part, _ in (expected - actual) + (actual - expected):
-        if not _is_computed_state(part, app, origin):
-            raise ConfigError(
-                f"replicas import {label}, and {part} then differs from your program's. If the program has changed "
-                "it, do that in the module. If each import gives another value, pass serve.ingress a function that "
-                "returns the app"
-            )
+    if differing := (expected - actual) + (actual - expected):
+        raise ConfigError(
+            f"replicas import {label}, and {next(iter(differing))[0]} then differs from your program's. If the program "
+            "has changed it, do that in the module. If each import gives another value, set it in the app's lifespan, "
+            "or pass serve.ingress a function that returns the app"
+        )
     return app
-
-
-def _is_computed_state(part: str, app: Any, origin: _Origin) -> bool:
-    """Return whether a part is an entry of the state to which the import has given a computed, non-empty value."""
-    name = part.removeprefix("state.")
-    states = [nested.state._state for nested in nested_apps(app) if not is_router(nested)]
-    values = [state[name] for state in states if name in state]
-    if name == part or any(value is None or (type(value) in _PLAIN and not value) for value in values):
-        return False
-    return not any(f"{variable}.{part}" in literal_targets(module) for module, variable in origin.names)

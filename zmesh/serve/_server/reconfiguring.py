@@ -9,6 +9,7 @@ import asyncio
 import logging
 import time
 import types
+import weakref
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
@@ -21,7 +22,7 @@ from zmesh.serve.config import _removes_setting
 POLL_INTERVAL_S = 0.005
 SLOW_PAUSE_S = 1.0  # warn if requests wait for `reconfigure` during a longer pause
 
-_SCALARS = (int, float, str)  # a new one often gets the address of the one that was just freed
+_SCALARS = (int, float, str)
 _log = logging.getLogger("zmesh.serve")
 
 
@@ -181,4 +182,21 @@ class Reconfigurer:
 def _attributes_of(target: object) -> set[tuple[str, object]]:
     """Return the name and identity of each attribute, without keeping a model alive that `reconfigure` may free."""
     attributes = getattr(target, "__dict__", {}).copy()
-    return {(name, repr(value) if type(value) in _SCALARS else id(value)) for name, value in attributes.items()}
+    for cls in type(target).__mro__:
+        slots = [name for name, value in vars(cls).items() if type(value) is types.MemberDescriptorType]
+        attributes |= {name: getattr(target, name, None) for name in slots}
+    return {(name, _Identity(value)) for name, value in attributes.items()}
+
+
+class _Identity:
+    """Equals that of the same object. A new object often gets the address of the one that was just freed."""
+
+    def __init__(self, value: object) -> None:
+        self._key = repr(value) if type(value) in _SCALARS else id(value)
+        self._reference = weakref.ref(value) if type(value).__weakrefoffset__ else None
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and self._key == other._key and self._reference is other._reference
