@@ -82,6 +82,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "module_inheritance",
         "module_state",
         "pool_globals",
+        "scanning",
         "serialization",
         "merging",
         "sentinels",

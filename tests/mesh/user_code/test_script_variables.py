@@ -1171,8 +1171,16 @@ def test_classes_keep_their_annotations(run):
         class Unresolved:
             value: OnlyForTypeCheckers
 
+        class Locked:
+            lock = __import__("threading").Lock()
+
+        class Holder:
+            size: int
+            locked: Locked | None = None
+
         @zmesh.remote
         def hints():
+            assert Holder.__annotations__ == {"size": int, "locked": "Locked | None"}
             return [typing.get_type_hints(cls) for cls in (Plain, Row, Pair)], Unresolved.__annotations__
 
         zmesh.init(num_cpus=1)

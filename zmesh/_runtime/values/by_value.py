@@ -336,6 +336,8 @@ class _Pickler:
     def _reduce_class(self, cls: type[Any], reduced: Any) -> Any:
         _, arguments, (body, _), *_ = reduced
         recipe = classes.recipe_of(cls, arguments, body)
+        if not THREAD.probed and (hints := recipe.attributes.get("__annotations_cache__")):
+            recipe.attributes["__annotations_cache__"] = _sendable_annotations(hints)
         if THREAD.sends_annotations:
             recipe.attributes.update(_evaluated_fields(cls))
         own = _unpicklable(recipe.attributes) if self._reducer is None and _is_wrapped_in_module(cls) else []
@@ -445,6 +447,19 @@ def _annotation_globals(function: types.FunctionType) -> tuple[str, ...]:
     callables = {name for name, value in used.items() if callable(value) and not isinstance(value, type)}
     needed = {name for name in callables if get_origin(used[name]) in (None, Annotated)}
     return tuple(name for name, value in used.items() if name in needed or not failure_of(value))
+
+
+def _sendable_annotations(hints: dict[str, Any]) -> dict[str, Any]:
+    """Replace those that cannot be pickled by their text, since a worker rarely needs the classes that they name."""
+    sendable = dict(hints)
+    for name, hint in hints.items():
+        if type(hint) is not type or hint.__module__ != "builtins":
+            with THREAD.using(probed=(id(hint),)):
+                if failure_of(hint) is not None:
+                    import annotationlib
+
+                    sendable[name] = annotationlib.type_repr(hint).replace("__main__.", "")
+    return sendable
 
 
 def _evaluated_fields(cls: type[Any]) -> dict[str, Any]:
