@@ -35,16 +35,24 @@ print(zmesh.is_initialized(), orders.map(dict).count(), zmesh.is_initialized())
 """
 
 FORKING = """
-import multiprocessing, zmesh
+import multiprocessing, polars, zmesh
+from zmesh.data.expressions import col
 
 def total():
-    sums = zmesh.data.range(20_000).groupby("id").count()
+    sums = zmesh.data.range(20_000).with_column("x", col("id") * 2).filter(expr=col("x") >= 0).groupby("id").count()
     print(len(sums.take_all()), "calling process" in sums.stats(), flush=True)
 
+def own_query():
+    try:
+        polars.DataFrame({"id": range(20_000)}).group_by("id").len()
+    except RuntimeError as error:
+        print("ZMESH_DATA_ON_MESH" in str(error))
+
 total()
-child = multiprocessing.get_context("fork").Process(target=total)
-child.start()
-child.join()
+for target in total, own_query:
+    child = multiprocessing.get_context("fork").Process(target=target)
+    child.start()
+    child.join()
 """
 
 
@@ -67,7 +75,7 @@ def test_a_program_starts_no_node_until_it_has_a_function(tmp_path):
 
 @pytest.mark.slow
 def test_a_forked_child_does_not_use_the_threads_of_its_parent(tmp_path):
-    assert output_of(FORKING, tmp_path) == "20000 True\n20000 False\n"
+    assert output_of(FORKING, tmp_path) == "20000 True\n20000 False\nTrue\n"
 
 
 @pytest.mark.parametrize(

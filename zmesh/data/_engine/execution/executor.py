@@ -78,6 +78,7 @@ def execute_in_process(node: Node, report: RunStats, rows_max: int | None = None
     """Execute a small plan in this process, or return None if it needs the mesh. The blocks have no refs."""
     if not in_process.qualifies(node):
         return None
+    in_process.guard_forks()
     settings = in_process.ProcessSettings(report)
     try:
         with sent_files.reading_in_place():

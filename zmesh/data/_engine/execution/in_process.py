@@ -5,11 +5,13 @@ has no side effects then, so it is simply tried. If it outgrows the limits or ra
 discarded and the mesh runs the plan, and reports the error in its usual form.
 """
 
+import functools
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
+from zmesh import _system
 from zmesh._api import functions as api
 from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.execution.chain import check_divisions, run_chain
@@ -95,6 +97,28 @@ def _is_main_process() -> bool:
         return True
     context = get_runtime_context()
     return context.get_task_id() is None and context.get_actor_id() is None
+
+
+@functools.cache
+def guard_forks() -> None:
+    """Have polars raise in the children that this process forks from now on. It would wait for its threads for ever."""
+    threads: list[str] = []
+
+    def note_threads() -> None:
+        threads[:] = _system.thread_names()
+
+    os.register_at_fork(before=note_threads, after_in_child=lambda: "polars-0" in threads and _disable_polars())
+
+
+def _disable_polars() -> None:
+    def refuse(*_: Any, **__: Any) -> NoReturn:
+        raise RuntimeError(
+            "polars does not work in this forked process, because its parent has used it for a small dataset. Set "
+            'ZMESH_DATA_ON_MESH=1, or use the start method "spawn" or "forkserver"'
+        )
+
+    for name in "collect", "_collect_eager":  # the methods of a DataFrame use the latter
+        setattr(sys.modules["polars"].LazyFrame, name, refuse)
 
 
 def run_pieces(
