@@ -35,6 +35,7 @@ FORMAT = 2
 HEADER = b"\x80\x05\x8c\x0bzmesh v%04d0" % FORMAT
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _ANY_HEADER = re.compile(rb"\x80\x05\x8c\x0bzmesh v(\d{4})0")
+_HAS_CODE = re.compile(rb"cloudpickle")
 _MIGRATION = 'convert it with migrate_python, as "Another version of Python" in docs/operations/upgrading.md describes'
 UNUSED_CODE = "_memory.<locals>.Memory."  # a class of zmesh that format 1 stores with OptunaSearch, and nothing calls
 
@@ -96,6 +97,18 @@ def cloud_dumps(value: Any) -> bytes:
     import cloudpickle
 
     return _dumps(cloudpickle.Pickler, value, None)
+
+
+def dump_cell(value: Any) -> bytes:
+    """Pickle a cell of a dataset, which may be written to a file. Only one with bytecode pays for a version marker."""
+    cell = pickling.cloud_dumps(value)
+    if b"CodeType" not in cell:
+        return cell
+    import cloudpickle
+
+    with io.BytesIO() as file:
+        _with_stable_names(cloudpickle.Pickler)(file, 5).dump(value)
+        return file.getvalue()
 
 
 def pack(value: Any, what: str) -> serialization.Packed:
@@ -235,6 +248,18 @@ def loads(stream: bytes | memoryview, buffers: Iterable[Any] | None = None, what
     return _Unpickler(io.BytesIO(stream), buffers=buffers).load()
 
 
+def load_cell(cell: bytes | memoryview) -> Any:
+    """Unpickle a cell of a dataset. Runs user code.
+
+    Raises:
+        ConfigError: It holds the bytecode of another Python.
+    """
+    if not _HAS_CODE.search(cell):
+        with contextlib.suppress(AttributeError, ModuleNotFoundError):  # it names code of zmesh that has moved
+            return foreign_classes.cloud_loads(cell)
+    return _CellUnpickler(io.BytesIO(cell)).load()
+
+
 def unpack(content: memoryview) -> Any:
     """Return the value of which `content` holds the `serialization.inline_parts`. Its arrays are writable views."""
     if content[0] == pickle.PROTO[0]:
@@ -265,6 +290,45 @@ class _Unpickler(foreign_classes.Unpickler):
 
 class _ThawingUnpickler(_Unpickler, serialization._Thawing):
     pass
+
+
+class _CellUnpickler(_Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        """Check bytecode, with or without a version marker."""
+        if name == "_builtin_type" and module.startswith("cloudpickle."):
+            return lambda kind: _unmarked_cell_code if kind == "CodeType" else getattr(types, kind)
+        return _cell_code if (module, name) == (__name__, "code") else super().find_class(module, name)
+
+
+def _cell_code(python: str, marshalled: bytes) -> types.CodeType:
+    if python != _PYTHON:
+        raise _foreign_cell(f"Python {python}")
+    return code(python, marshalled)
+
+
+def _unmarked_cell_code(*fields: Any) -> types.CodeType:
+    """Rebuild bytecode that 0.5.0 or another program has written in a cell. The arguments are those of CodeType.
+
+    Each minor version of Python numbers the instructions anew, so foreign code does not decode as a function.
+    """
+    import dis
+
+    instructions, names, at = fields[6], [], 0
+    while at < len(instructions):
+        names.append(name := dis.opname[instructions[at]])
+        start, at = at + 2, at + 2 + 2 * vars(dis)["_inline_cache_entries"].get(name, 0)
+        if name not in dis.opmap or name.startswith(("CACHE", "INSTRUMENTED")) or any(instructions[start:at]):
+            raise _foreign_cell("another Python")
+    if "RESUME" not in names or not names[-1].startswith(("RETURN_VALUE", "RERAISE", "RAISE_VARARGS", "JUMP")):
+        raise _foreign_cell("another Python")
+    return types.CodeType(*fields)
+
+
+def _foreign_cell(python: str) -> ConfigError:
+    return ConfigError(
+        f"an object column contains a function or class that {python} compiled, which Python {_PYTHON} cannot run: "
+        "read the dataset with that Python, and write the column again as plain values, such as dicts"
+    )
 
 
 def _code_without_version(*fields: Any) -> types.CodeType:

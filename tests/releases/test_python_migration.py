@@ -13,6 +13,9 @@ import pytest
 from tests.releases import stored_cases
 from tests.releases.history import LAST_RELEASE, ROOT, extract_release
 from tests.releases.stored_fixtures import FIXTURES, run_case
+from zmesh import stored
+from zmesh.data.preprocessor import Preprocessor
+from zmesh.exceptions import ConfigError
 
 pytestmark = pytest.mark.slow
 MIGRATION = ROOT / "docs/operations/migrate_python"
@@ -90,8 +93,68 @@ def test_a_result_that_may_be_wrong_now_is_reported_and_computed_again(old_pytho
 @pytest.mark.parametrize("end", ["raise SystemExit(3)", "pass"])
 def test_the_program_is_not_run_again_if_the_first_run_fails_or_finds_nothing(old_python, tmp_path, end):
     (tmp_path / "main.py").write_text(f"with open('runs', 'a') as file: file.write('x')\n{end}")
-    assert "it must succeed" in migrate(tmp_path, old_python, "memo", "main.py", status=1)
+    report = migrate(tmp_path, old_python, "memo", "main.py", status=1)
+    assert ("it must succeed" in report, "0 of 0" in report) == (True, True)
     assert (tmp_path / "runs").read_text() == "x"
+
+
+NESTED = """
+import sys, zmesh
+from zmesh.util.checkpoint import Store
+
+@zmesh.remote(memo="memo")
+def inner(x):
+    open("computed", "w").close()
+    return x + 1
+
+@zmesh.remote(memo="memo")
+def outer(count):
+    return sum(zmesh.get([inner.remote(x) for x in range(count)]))
+
+store = Store("store")
+if store.load("double", default=None) is None:
+    store.save("double", lambda x: 2 * x)
+print(zmesh.get(outer.remote(store.load("double")(int(sys.argv[1])))))
+"""
+
+
+def test_a_program_may_load_a_stored_function_and_nested_results_are_reported(old_python, tmp_path):
+    (tmp_path / "main.py").write_text(NESTED)
+    run(tmp_path, old_python, "main.py", "2")
+    (tmp_path / "computed").unlink()
+    report = migrate(tmp_path, old_python, "memo", "main.py", "2", status=1)
+    assert f"4 results in {tmp_path.resolve()}/memo/__main__.inner: " in report
+    assert "carried over 1 of 5" in report
+    shutil.rmtree(tmp_path / "memo/__main__.outer")
+    assert "carried over 5 of 5" in migrate(tmp_path, old_python, "memo", "main.py", "2")
+    assert "carried over 3 of 3" in migrate(tmp_path, old_python, "memo", "main.py", "1")
+    assert "carried over 1 of 1" in migrate(tmp_path, old_python, "files", "store")
+    assert run(tmp_path, sys.executable, "main.py", "2").stdout == "10\n"
+    assert not (tmp_path / "computed").exists()
+
+
+SERIALIZE = """
+import base64, pathlib
+from zmesh import stored
+pathlib.Path("preprocessor.txt").write_bytes(base64.b64encode(stored.cloud_dumps(lambda x: x + 1)))
+"""
+
+
+def test_a_serialized_preprocessor_is_refused_and_converted(old_python, tmp_path):
+    (tmp_path / "main.py").write_text(SERIALIZE)  # as `serialize` does, which needs more packages
+    run(tmp_path, old_python, "main.py")
+    with pytest.raises(ConfigError, match="migrate_python"):
+        Preprocessor.deserialize((tmp_path / "preprocessor.txt").read_text())
+    assert "carried over 1 of 1" in migrate(tmp_path, old_python, "files", ".")
+    assert Preprocessor.deserialize((tmp_path / "preprocessor.txt").read_text())(1) == 2
+
+
+def test_a_cell_with_the_bytecode_of_another_python_is_refused(old_python, tmp_path):
+    code = "import cloudpickle, difflib, inspect; cloudpickle.register_pickle_by_value(difflib); "
+    code += "[print(cloudpickle.dumps(f.__code__).hex()) for f in vars(difflib).values() if inspect.isfunction(f)]"
+    for line in run(tmp_path, old_python, "-c", code).stdout.split():
+        with pytest.raises(ConfigError, match="another Python compiled"):
+            stored.load_cell(bytes.fromhex(line))
 
 
 def test_stores_and_studies_are_converted_only_with_their_source(old_python, program, tmp_path):
@@ -103,6 +166,7 @@ def test_stores_and_studies_are_converted_only_with_their_source(old_python, pro
     program.write_text(source.replace("x - offset", "x * offset"))
     report = migrate(tmp_path, old_python, "files", "store", status=1)
     assert ("/store/functions" in report, "functions.<locals>.<lambda> is not in" in report) == (True, True)
+    assert "--source" in report
     assert "but the given Python is" in migrate(tmp_path, sys.executable, "files", "store", status=1)
     assert contents(tmp_path / "store") == files
 

@@ -1,6 +1,7 @@
 """What a release stored opens and resumes with this checkout, and what is stored today names no internal module."""
 
 import importlib
+import inspect
 import pickle
 import pkgutil
 import re
@@ -9,6 +10,7 @@ import sys
 import tarfile
 import types
 
+import cloudpickle
 import pytest
 
 import zmesh._runtime.values
@@ -16,6 +18,7 @@ from tests.releases.history import LAST_RELEASE, extract_release
 from tests.releases.stored_cases import CASES, HOLD_BYTECODE, KILLED
 from tests.releases.stored_fixtures import FIXTURES, run_case
 from zmesh import stored, tune
+from zmesh.exceptions import ConfigError
 from zmesh.util.checkpoint import Store
 
 NEEDS = {"memo": "joblib", "rl": "gymnasium", "tune_optuna": "optuna"}
@@ -119,6 +122,31 @@ def test_pickles_of_both_formats_open_after_a_module_has_moved(monkeypatch):
 def test_a_name_from_a_newer_release_is_reported():
     with pytest.raises(AttributeError, match=r"needs tuner:Future.*upgrade zmesh"):
         stored.find("tuner:Future")
+
+
+READ_FUNCTION = """
+import sys, pytest
+from zmesh import data, stored
+from zmesh.exceptions import ConfigError
+
+data.from_items([{"f": lambda x: x + 1}]).write_parquet(sys.argv[1])
+assert data.read_parquet(sys.argv[1]).take_all()[0]["f"](1) == 2
+stored._PYTHON = "3.99"
+with pytest.raises(ConfigError, match="read the dataset with that Python"):
+    data.read_parquet(sys.argv[1]).take_all()
+"""
+
+
+@pytest.mark.slow
+def test_a_written_object_column_names_the_python_of_its_bytecode(tmp_path):
+    pytest.importorskip("polars")
+    subprocess.run([sys.executable, "-c", READ_FUNCTION, tmp_path / "table"], check=True)
+
+
+@pytest.mark.parametrize("module", ["argparse", "asyncio.base_events", "contextlib", "typing"])
+def test_a_cell_without_a_marker_opens_under_the_python_that_wrote_it(module):
+    codes = [compile(inspect.getsource(importlib.import_module(module)), module, "exec")]
+    assert stored.load_cell(cloudpickle.dumps(codes)) == codes
 
 
 STORE_ROWS = """

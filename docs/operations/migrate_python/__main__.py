@@ -1,49 +1,89 @@
 """Carries stored data over to another minor version of Python. Run it with the new Python and the new zmesh."""
 
 import argparse
+import base64
 import contextlib
 import json
 import mmap
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 from zmesh_bytecode import NotMigratedError
 from zmesh_pickles import Migration
 
+from zmesh import stored
+from zmesh._memo.folder import Folder
+
 ORIGINALS = "zmesh-originals-"
 SQLITE = b"SQLite format 3\0"
+PREPROCESSOR = base64.b64encode(stored.HEADER[:9])  # how the text of `Preprocessor.serialize` begins
+LEDGER = Path("zmesh-migrated.txt")  # the results that have been carried over, and their copies
+RESULT = re.compile(r"([^/]+)/[0-9a-f]{2}/[0-9a-f]+")
+UNUSED = (
+    "the program has not asked for them. If a cached function calls this one, remove the results of that function "
+    "and repeat the command. If other programs or arguments need them, repeat it with those"
+)
 
 
-def migrate_memo(old_python: str, program: list[str]) -> Iterator[tuple[str, str]]:
-    """Run a program under each Python. Yield each result that the first run has used, with its problem or ""."""
+class RunError(Exception):
+    """The program has failed, or has used no `memo=`."""
+
+
+def migrate_memo(old_python: str, program: list[str], sources: list[str]) -> Iterator[tuple[str, str]]:
+    """Run a program under each Python. Yield each result in the folders that it uses, with its problem or "".
+
+    Raises:
+        RunError: After the results, if there are any.
+    """
     here = Path(__file__).resolve().parent
     path = os.pathsep.join([str(here / "site"), str(here), *filter(None, [os.environ.get("PYTHONPATH")])])
-    with tempfile.TemporaryDirectory(prefix="zmesh-migration-") as records:
-        for python, earlier in (old_python, ""), (sys.executable, old_python):
-            variables = {"PYTHONPATH": path, "ZMESH_NODE": "local", "ZMESH_MIGRATION": json.dumps([records, earlier])}
-            if status := subprocess.call([python, *program], env=os.environ | variables):
-                yield f"the remaining results of {program[0]}", f"it has exited with {status} under {python}"
-            if not earlier and (status or not any(Path(records).glob("*.old"))):  # the second run would compute them
-                yield (
-                    program[0],
-                    f"it must succeed, and call a function with memo=, under {python}",
-                )
-                return
-        for record in sorted(Path(records).glob("*.old")):
-            name, _ = json.loads(record.read_text())
-            if record.with_suffix(".problem").exists():
-                yield name, json.loads(record.with_suffix(".problem").read_text())
-            elif record.with_suffix(".met").exists():
-                yield name, ""
-            else:
-                yield name, "the second run has made no call with the same code and values"
+    with tempfile.TemporaryDirectory(prefix="zmesh-migration-") as directory:
+        records = Path(directory)
+
+        def run(python: str, earlier: str) -> int:
+            settings = json.dumps([directory, earlier, sources])
+            variables = {"PYTHONPATH": path, "ZMESH_NODE": "local", "ZMESH_MIGRATION": settings}
+            return subprocess.call([python, *program], env=os.environ | variables)
+
+        if run(old_python, "") or not any(records.glob("*.old")):  # the second run would compute the results
+            raise RunError(f"{program[0]}: it must succeed, and call a function with memo=, under {old_python}")
+        status = run(sys.executable, old_python)
+        yield from _memo_outcomes(records)
+        if status:
+            raise RunError(f"{program[0]} has exited with {status} under {sys.executable}")
+
+
+def _memo_outcomes(records: Path) -> Iterator[tuple[str, str]]:
+    """Yield the results that the first run has used, and then the others that no migration has dealt with."""
+    settled = set(LEDGER.read_text().splitlines() if LEDGER.exists() else ())
+    settled.update(json.loads(record.read_text())[0] for record in records.glob("*.new"))
+    used, folders = set(), set()
+    for record in sorted(records.glob("*.old")):
+        name, _, folder, _ = json.loads(record.read_text())
+        used.add(name)
+        folders.add(folder)
+        if record.with_suffix(".problem").exists():
+            yield name, json.loads(record.with_suffix(".problem").read_text())
+        elif record.with_suffix(".new").exists():
+            settled.add(name)
+            yield name, ""
+        else:
+            yield name, "the second run has made no call with the same code and values"
+    LEDGER.write_text("".join(f"{name}\n" for name in sorted(settled)))
+    for folder in map(Folder, sorted(folders)):
+        for file in sorted(file.name for file in folder.files()):
+            name = folder.describe(file)
+            if (match := RESULT.fullmatch(file)) and name not in used and name not in settled:
+                yield folder.describe(match[1]), UNUSED
 
 
 def migrate_files(migration: Migration, paths: list[Path]) -> Iterator[tuple[str, str]]:
@@ -59,6 +99,8 @@ def migrate_files(migration: Migration, paths: list[Path]) -> Iterator[tuple[str
                 start = opened.read(len(SQLITE))
             if start == SQLITE and file.name.startswith("study"):
                 _convert_study(migration, file, original)
+            elif start.startswith(PREPROCESSOR):
+                _convert_preprocessor(migration, file, original)
             elif start[:1] in (b"\x80", b"\0"):
                 _convert_file(migration, file, original)
         except NotMigratedError as error:
@@ -77,8 +119,17 @@ def _convert_file(migration: Migration, file: Path, original: Path) -> None:
         if mapped.find(b"cloudpickle") < 0:
             return
         content = mapped.read()
-    if (converted := migration.file(content)) == content:
-        return
+    if (converted := migration.file(content)) != content:
+        _replace(file, converted, original)
+
+
+def _convert_preprocessor(migration: Migration, file: Path, original: Path) -> None:
+    content = base64.b64decode(file.read_bytes().strip(), validate=True)
+    if (converted := migration.stream(content)) != content:
+        _replace(file, base64.b64encode(converted), original)
+
+
+def _replace(file: Path, converted: bytes, original: Path) -> None:
     original.parent.mkdir(parents=True, exist_ok=True)
     original.touch(0o600)
     shutil.copy2(file, original)
@@ -122,24 +173,40 @@ def main() -> None:
     memo = commands.add_parser("memo", help="run a program under each Python, and carry over its memo= results")
     memo.add_argument("program", metavar="PROGRAM.py")
     memo.add_argument("arguments", nargs=argparse.REMAINDER, metavar="ARGUMENT")
-    files = commands.add_parser("files", help="convert Stores, checkpoints, studies and saved searchers")
+    files = commands.add_parser("files", help="convert Stores, checkpoints, studies, searchers and preprocessors")
     files.add_argument("paths", nargs="+", type=Path, metavar="PATH", help="a file, or a directory to search")
-    files.add_argument("--source", action="append", default=[], metavar="FILE", help="another file with the functions")
+    for command in memo, files:
+        command.add_argument("--source", action="append", default=[], metavar="FILE", help="another source file")
     options = parser.parse_args()
     if (old_python := shutil.which(options.old_python)) is None:
         parser.error(f"{options.old_python} is not an executable")
-    given = [options.program] if options.command == "memo" else [*options.paths, *options.source]
-    if missing := [path for path in given if not os.path.exists(path)]:
+    given = [options.program] if options.command == "memo" else options.paths
+    if missing := [path for path in [*given, *options.source] if not os.path.exists(path)]:
         parser.error(f"{missing[0]} does not exist")
+    sources = [*map(os.path.abspath, options.source)]
     if options.command == "memo":
-        outcomes = [*migrate_memo(os.path.abspath(old_python), [options.program, *options.arguments])]
+        outcomes = migrate_memo(os.path.abspath(old_python), [options.program, *options.arguments], sources)
     else:
-        outcomes = [*migrate_files(Migration(old_python, [*map(os.path.abspath, options.source)]), options.paths)]
-    failures = [(name, problem) for name, problem in outcomes if problem]
-    for name, problem in failures:
-        print(f"migrate_python: not carried over: {name}: {problem}", file=sys.stderr)
-    print(f"migrate_python: carried over {len(outcomes) - len(failures)} of {len(outcomes)}", file=sys.stderr)
-    sys.exit(1 if failures else 0)
+        outcomes = migrate_files(Migration(old_python, sources), options.paths)
+    sys.exit(0 if _report(outcomes) else 1)
+
+
+def _report(outcomes: Iterator[tuple[str, str]]) -> bool:
+    """Carry out a migration, and print its failures and totals. Return whether it is complete."""
+    counts: Counter[tuple[str, str]] = Counter()
+    is_finished = True
+    try:
+        for outcome in outcomes:
+            counts[outcome] += 1
+    except RunError as error:
+        print(f"migrate_python: {error}", file=sys.stderr)
+        is_finished = False
+    failures = Counter({outcome: count for outcome, count in counts.items() if outcome[1]})
+    for (name, problem), count in failures.items():
+        amount = f"{count} results in " if count > 1 else ""
+        print(f"migrate_python: not carried over: {amount}{name}: {problem}", file=sys.stderr)
+    print(f"migrate_python: carried over {counts.total() - failures.total()} of {counts.total()}", file=sys.stderr)
+    return is_finished and not failures
 
 
 main()

@@ -61,7 +61,7 @@ def _answer(stored: StoredCode, sources: list[str]) -> Any:
     for path in paths:
         if (key := key_in(path, code)) is not None:
             return path, key, _interface(code)
-    return f"the source of {code.co_qualname} is not in {', '.join(paths) or 'any file'}"
+    return f"the source of {code.co_qualname} is not in {', '.join(paths) or 'any file'}: name its file with --source"
 
 
 def _rebuild(value: Any) -> Any:

@@ -12,9 +12,11 @@ import enum
 import functools
 import importlib.util
 import inspect
+import io
 import json
 import os
 import pathlib
+import pickle
 import re
 import sys
 import threading
@@ -33,7 +35,7 @@ from zmesh._memo.folder import Folder
 _last = threading.local()  # its `file` is the one that this thread has last read or written
 
 
-def install(records: str, old_python: str) -> None:
+def install(records: str, old_python: str, sources: list[str]) -> None:
     """Replace methods of zmesh. Without `old_python`, this is the first run."""
     call, run = calls.Memo.call, calls.Memo.__call__
 
@@ -46,15 +48,30 @@ def install(records: str, old_python: str) -> None:
         version = memo._versioned[1] if hasattr(memo, "_versioned") else memo._version
         name = _digest((memo._folder.path, memo._place, memo._function, version, memo._names(args, kwargs)))
         record = pathlib.Path(records, name)
-        if old_python:
-            return run(_loading(memo, record, old_python), request, *args, **kwargs)
-        value = run(memo, request, *args, **kwargs)
-        _write(record.with_suffix(".old"), [memo._folder.describe(_last.file), _last.file])
+        value = run(_loading(memo, record) if old_python else memo, request, *args, **kwargs)
+        folder = memo._folder
+        details = [folder.describe(_last.file), _last.file, folder.path, _last.was_written]
+        _write(record.with_suffix(".new" if old_python else ".old"), details)
         return value
 
     calls.Memo.call, calls.Memo.__call__ = call_now, run_and_record
     calls.Memo._load_or_run = lambda memo, session, file, submit: submit()  # only a worker has all the values
     Folder.read, Folder.write = _noting_file(Folder.read), _noting_file(Folder.write)
+    if old_python:
+        _convert_on_load(old_python, sources)
+
+
+def _convert_on_load(old_python: str, sources: list[str]) -> None:
+    """Convert the bytecode of any stored value that this process loads: a result, but also that of a `Store`."""
+    from zmesh_pickles import Migration
+
+    from zmesh import stored
+
+    def initialize(unpickler: Any, file: io.BytesIO, **options: Any) -> None:
+        converted = Migration(old_python, sources).stream(file.getvalue())
+        pickle.Unpickler.__init__(unpickler, io.BytesIO(converted), **options)
+
+    stored._Unpickler.__init__ = initialize
 
 
 def _noting_file(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -62,27 +79,25 @@ def _noting_file(method: Callable[..., Any]) -> Callable[..., Any]:
         try:
             return method(folder, name, *args, **kwargs)
         finally:
-            _last.file = name
+            _last.file, _last.was_written = name, method.__name__ == "write"
 
     return noting
 
 
-def _loading(memo: Any, record: pathlib.Path, old_python: str) -> Any:
+def _loading(memo: Any, record: pathlib.Path) -> Any:
     """Return a copy of a Memo that loads the result of the first run, if there is one, in place of computing it."""
-    from zmesh_pickles import CHECKSUM_BYTES, Migration
-
-    from zmesh import stored
-
     if not record.with_suffix(".old").exists():
         return memo
-    record.with_suffix(".met").touch()
+    _, file, _, was_computed = json.loads(record.with_suffix(".old").read_text())
+    if was_computed:  # it may have asked for other results, which this run must ask for too
+        return memo
 
     @functools.wraps(memo._function)
     def load(*args: Any, **kwargs: Any) -> Any:
         try:
-            _, file = json.loads(record.with_suffix(".old").read_text())
-            content = Migration(old_python).file(bytes(memo._folder.read_bytes(file)))
-            return stored.unpack(memoryview(bytearray(content[stored.check_header(content, file) : -CHECKSUM_BYTES])))
+            if (found := memo._folder.read(file)) is not None:
+                return found[0]
+            _write(record.with_suffix(".problem"), "it is missing or damaged")
         except Exception as error:  # unpickling runs the user's code
             _write(record.with_suffix(".problem"), f"{type(error).__name__}: {error}")
         return memo._function(*args, **kwargs)

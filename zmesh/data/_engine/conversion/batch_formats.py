@@ -8,7 +8,6 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh import stored
-from zmesh._api import internal
 from zmesh._base.extras import require
 from zmesh.data._engine.base.aliases import Table
 from zmesh.data._engine.conversion import arrow_numpy, categories
@@ -185,14 +184,7 @@ def _ragged(chunks: pa.ChunkedArray) -> Iterator[Any]:
 def _objects(chunks: pa.ChunkedArray) -> Iterator[Any]:
     for chunk in chunks.chunks:
         for cell in chunk.storage:
-            yield _load_object(cell.as_buffer()) if cell.is_valid else None
-
-
-def _load_object(pickled: pa.Buffer) -> Any:
-    try:
-        return internal.cloud_loads(pickled)
-    except AttributeError, ModuleNotFoundError:  # the cell of a stored table may name code of zmesh that has moved
-        return stored.loads(memoryview(pickled))
+            yield stored.load_cell(cell.as_buffer()) if cell.is_valid else None
 
 
 def to_arrays(table: Table, column: str | None) -> Any:

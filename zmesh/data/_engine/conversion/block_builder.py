@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh._base import pickling
+from zmesh import stored
 from zmesh.data._engine.base.aliases import Column, Table
 from zmesh.data._engine.conversion import arrow_numpy
 from zmesh.data._engine.conversion.batch_formats import column_to_cells
@@ -356,7 +356,7 @@ def _describe_coercion(values: list[Any], kind: pa.DataType) -> str | None:
 def object_column(values: Iterable[Any], kind: Objects | Dicts | None = None) -> Column:
     """Return a column of Python objects."""
     values = map(_unshared, values) if isinstance(kind, Dicts) else values
-    cells = [None if value is None else pickling.cloud_dumps(value) for value in values]
+    cells = [None if value is None else stored.dump_cell(value) for value in values]
     return pa.ExtensionArray.from_storage(kind or Objects(), pa.array(cells, pa.binary()))
 
 
