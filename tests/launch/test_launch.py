@@ -133,6 +133,18 @@ IN_THE_MESH = {  # {name: (the number of calls, the program)}
             print(draw(), pool.apply(draw), draw())
         """,
     ),
+    "the parent, and settings of the standard library": (
+        1,
+        """
+        import socket
+        def describe():
+            parent = mp.parent_process()
+            return parent.name, parent.is_alive(), socket.getdefaulttimeout(), len(str(10**5000))
+        socket.setdefaulttimeout(70), sys.set_int_max_str_digits(0)
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(describe))
+        """,
+    ),
     "hashes of strings": (
         1,
         """
@@ -384,6 +396,11 @@ def start(value):
 def of_script(_):
     log.debug("")
     return cached(), TABLE["a"].sum(), Config.size, Kind.ONE.value, shift, scale(1), VIEW["a"]
+def with_default(_):
+    try:
+        return factor
+    except NameError:
+        return 1
 def of_instance(config):
     return config.size
 def of_settings(_):
@@ -398,6 +415,7 @@ UNDER_THE_GUARD = {  # {name: (what the program does there, the call, a part of 
     "nothing": ("pass", "of_script, 0", "1 call went"),
     "the initializer": ("start(2)", "of_script, 0", "1 call went"),
     "a global": ("LIMIT = 2", "of_script, 0", "another value of `LIMIT`"),
+    "a new global": ("factor = 2", "with_default, 0", "get no `factor`"),
     "a lambda": ("scale = lambda x: 2 * x", "of_script, 0", "another value of `scale`"),
     "a view": ("VIEW = types.MappingProxyType({'a': 2})", "of_script, 0", "another value of `VIEW`"),
     "an array": ("TABLE['a'][0] = 9", "of_script, 0", "another value of `TABLE`"),
@@ -426,6 +444,47 @@ def test_workers_that_import_the_script_do_not_see_what_the_program_has_done(run
                 print(executor.submit({call}).result())
         """
     assert outcome in last_line_of(run, TOP + textwrap.dedent(program))
+
+
+LOGGING = {  # {name: (what the top of the script, its main guard, the initializer and a call do)}
+    "a level under the guard": ("to('a')", "logging.root.setLevel('DEBUG')", "", ""),
+    "the initializer": ("", "to('a', 'WARNING')", "to('b')", ""),
+    "a call": ("", "to('a', 'WARNING')", "", "to('b')"),
+    "only the guard": ("", "to('a')", "", ""),
+    "only the initializer": ("", "", "to('b')", ""),
+    "replaced in the initializer": ("to('a')", "", "to('b', 'DEBUG', force=True)", ""),
+    "replaced under the guard": ("to('a')", "to('b', force=True)", "", ""),
+    "added under the guard": ("log.addHandler(logging.FileHandler('a.log')); log.setLevel('INFO')", "to('b')", "", ""),
+}
+
+
+@pytest.mark.parametrize("method", cases(["forkserver", "fork"], ("forkserver",)))
+@pytest.mark.parametrize("name", cases(LOGGING, ("the initializer",)))
+def test_workers_log_to_where_the_originals_do(run, name, method):
+    top, guard, initializer, call = LOGGING[name]
+    program = f"""
+        import logging, pathlib
+        log = logging.getLogger(__name__)
+        def to(name, level="INFO", **options):
+            logging.basicConfig(filename=f"{{name}}.log", level=level, format="%(message)s", **options)
+        def start():
+            {initializer or "pass"}
+        def work(x):
+            {call}
+            log.info("info %d", x), log.debug("debug %d", x)
+        {top}
+        if __name__ == "__main__":
+            {guard}
+            with ProcessPoolExecutor(2, mp.get_context("{method}"), start) as executor:
+                list(executor.map(work, range(2)))
+                logging.getLogger("later").setLevel("ERROR")
+                list(executor.map(work, range(2, 4)))
+            for path in sorted(pathlib.Path().glob("*.log")):
+                print(path, sorted(path.read_text().splitlines()))
+                path.unlink()
+        """
+    stays = method != "fork" and name in ("replaced under the guard", "added under the guard")
+    assert ("other handlers for the logger" if stays else "4 calls went") in last_line_of(run, program)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from zmesh._base.pickling import Call
 from zmesh._base.user_modules import is_user_module
 from zmesh._launch import imports, report, spawns
 from zmesh._launch.routes import Route, StaysLocal, check_paths
+from zmesh._runtime.program import loggers
 from zmesh._runtime.values import module_state
 
 _MACHINERY = {"cloudpickle", "dill", "joblib", "multiprocess", "pathos", "tqdm"}  # their variables hold pools and locks
@@ -89,7 +90,7 @@ class Fork:
         replaced: The globals of the script that the pool's initializer assigns.
 
     Attributes:
-        random_state: See `Start`.
+        logging, random_state: See `Start`.
     """
 
     def __init__(self, context: Any, replaced: Collection[str]) -> None:
@@ -99,6 +100,10 @@ class Fork:
         self._spawned = spawned = None if is_forked else spawns.examine(context)
         if not is_forked and spawned is None:
             raise StaysLocal("its workers fail when they import the script")
+        for name, handlers in spawned.handlers.items() if spawned else ():
+            if spawns.log_handlers(name) != handlers:  # workers in the mesh would send their records to the program's
+                raise StaysLocal(f"its workers have other handlers for the logger `{name or 'root'}` than the program")
+        self.logging = spawned.logging if spawned else loggers.state()
         self._replaced = replaced
         self._values = {module: imports.globals_of(module) for module in imports.modules()}
         self._holder = imports.Variables("", {})  # it lets `imports.forget` release them
@@ -178,9 +183,15 @@ class Fork:
             self._compared, self._due_at = set(names), monotonic() + PAUSE_FACTOR * seconds
 
     def _difference_in(self, name: str) -> str:
-        """Return why a global of the script cannot be sent, or "". If the original's workers lack it, they fail."""
-        if self._spawned is None or name in self._replaced or name not in self._spawned.script:
+        """Return why a global of the script cannot be sent, or ""."""
+        if self._spawned is None or name in self._replaced:
             return ""
+        if name not in self._spawned.script:
+            values = self._own["__main__"].values
+            is_missed = name in values and not name.startswith("__")
+            # Without a script, as in a notebook, the original's workers cannot load any function of `__main__`.
+            has_script = "__file__" in values
+            return f"its workers import the script again, and get no `{name}`" if is_missed and has_script else ""
         if spawns.digest(self._own["__main__"].values.get(name)) == self._spawned.script[name]:
             return ""
         return f"its workers import the script again, and get another value of `{name}` than the program has"

@@ -8,19 +8,16 @@ import functools
 import subprocess
 import sys
 import threading
-import weakref
 
+from zmesh._parallel import engines
 from zmesh._parallel.executor import Executor
 
 _LISTENER = "import os, signal; signal.signal(signal.SIGINT, lambda *_: os.write(1, b'!')); os.read(0, 1)"
-
-_executors: "weakref.WeakSet[Executor]" = weakref.WeakSet()
 
 
 def forward_to(executor: Executor) -> None:
     """Have Ctrl-C interrupt the calls of an executor that has none yet."""
     executor._settings.is_interruptible = True
-    _executors.add(executor)
     _start_listener()
 
 
@@ -34,9 +31,4 @@ def _start_listener() -> None:
 
 def _forward(listener: "subprocess.Popen[bytes]") -> None:
     while listener.stdout and listener.stdout.read(1):
-        _interrupt_all()
-
-
-def _interrupt_all() -> None:
-    for executor in list(_executors):
-        executor._interrupt_workers()
+        engines.interrupt_all()

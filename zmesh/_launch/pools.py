@@ -82,7 +82,9 @@ class _ProcessRoute(Route):
             raise StaysLocal("its initializer has a queue")
         is_of_script = type(initializer) is types.FunctionType and initializer.__module__ == "__main__"
         self._fork = Fork(context, assigned_names(initializer.__code__) if is_of_script else ())
-        start = worker_start.Start(os.cpu_count(), report.mesh_cpus(), handler, self._fork.random_state)
+        start = worker_start.Start(
+            os.cpu_count(), report.mesh_cpus(), handler, self._fork.random_state, self._fork.logging
+        )
         self._initial = worker_start.initialize, (start, initializer, tuple(initargs))
 
     def _check_call(self, call: Any, *, is_map: bool = False) -> None:

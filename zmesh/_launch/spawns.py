@@ -15,11 +15,11 @@ import types
 from typing import Any, NamedTuple
 
 from zmesh._launch import imports
-from zmesh._runtime.program import library_settings, warning_filters
+from zmesh._runtime.program import library_settings, loggers, warning_filters
 
 _SCRIPT = ("__main__", "__mp_main__")
 # Calls can take these to the mesh, although the standard pickler rejects them.
-_VIEWS = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
+_VIEWS: tuple[type[Any], ...] = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
 
 
 class Spawned(NamedTuple):
@@ -29,12 +29,16 @@ class Spawned(NamedTuple):
         script: The `digest` of each global of the script.
         changed: By module, that of each variable which has changed since the import.
         settings: Its warning filters, and the settings of libraries.
+        logging: Its `loggers.state`.
+        handlers: Its `log_handlers`.
         generators: By module, the state of the global random generator, if all workers start with the same.
     """
 
     script: dict[str, bytes]
     changed: dict[str, dict[str, bytes]]
     settings: tuple[Any, Any]
+    logging: dict[str, Any]
+    handlers: dict[str, list[Any]]
     generators: dict[str, Any]
 
 
@@ -74,7 +78,29 @@ def _describe(writer: Any, is_first: bool) -> None:
         for module, values in variables.items()
     }
     script = digests.pop("__main__")
-    writer.send_bytes(pickle.dumps((script, digests, settings, generators | {"random": random.getstate()})))
+    generators["random"] = random.getstate()
+    state = loggers.state()
+    handlers = {_in_program(name): log_handlers(name) for name, (*_, own) in state["loggers"].items() if own}
+    state["loggers"] = {_in_program(name): values for name, values in state["loggers"].items()}
+    writer.send_bytes(pickle.dumps((script, digests, settings, state, handlers, generators)))
+
+
+def _in_program(logger: str) -> str:
+    """Return the program's name for a worker's logger, which may be named after the script."""
+    return logger.replace("__mp_main__", "__main__")
+
+
+def log_handlers(name: str) -> list[Any]:
+    """Describe the handlers that get the records of a logger: its own, and those of its ancestors."""
+    descriptions = []
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None:
+        for handler in logger.handlers:
+            if type(handler) is not logging.NullHandler:
+                place, layout = getattr(handler, "baseFilename", ""), getattr(handler.formatter, "_fmt", "")
+                descriptions.append((type(handler).__qualname__, place, handler.level, layout))
+        logger = logger.parent if logger.propagate else None
+    return descriptions
 
 
 def global_generators() -> dict[str, Any]:

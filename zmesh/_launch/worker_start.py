@@ -7,6 +7,8 @@ import signal
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from zmesh._runtime.program import loggers
+
 
 class Start(NamedTuple):
     """What the pool's own workers start with, besides the variables of modules.
@@ -16,12 +18,14 @@ class Start(NamedTuple):
             work by them.
         on_interrupt: The program's own handler for SIGINT, if they inherit one.
         random_state: That of the module `random`, if they all start with the same.
+        logging: Their `loggers.state`.
     """
 
     cpus: int | None
     mesh_cpus: int
     on_interrupt: Any
     random_state: Any
+    logging: dict[str, Any]
 
 
 def initialize(start: Start, initializer: Callable[..., object] | None, initargs: tuple[Any, ...]) -> None:
@@ -30,6 +34,7 @@ def initialize(start: Start, initializer: Callable[..., object] | None, initargs
     context: Any = multiprocessing.context.BaseContext
     context.cpu_count = lambda _: start.mesh_cpus
     vars(multiprocessing)["cpu_count"] = lambda: start.mesh_cpus
+    loggers.take_over(start.logging, is_final=True)
     if start.on_interrupt is not None:
         signal.signal(signal.SIGINT, start.on_interrupt)
     if start.random_state is not None:

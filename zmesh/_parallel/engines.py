@@ -25,9 +25,18 @@ if TYPE_CHECKING:
 _started: "weakref.WeakKeyDictionary[Engine, Settings]" = weakref.WeakKeyDictionary()
 
 
+def interrupt_all() -> None:
+    """Send SIGINT to the calls of the interruptible pools, including those to which the program no longer refers."""
+    for engine, settings in list(_started.items()):
+        if settings.is_interruptible:
+            engine.workers.interrupt()
+
+
 def _kill_if_failed() -> None:
     """Keep a program from waiting for its pools after Ctrl-C, and for a `Pool` after any uncaught exception."""
     for engine, settings in list(_started.items()):
+        if settings.is_interruptible and settings.awaits_workers:  # its calls get Ctrl-C, and may be cleaning up
+            continue
         if settings.awaits_calls and (ended_by_ctrl_c() or (ended_by_error() and not settings.awaits_workers)):
             engine.kill()
 

@@ -47,6 +47,9 @@ class Inherited(NamedTuple):
         """Apply the state to this process. Return the context in which to unpickle the program's code."""
         process.current_process().name = f"PoolWorker-{self.number}"
         process.current_process()._identity = (self.number,)  # scripts choose a GPU or a seed by it
+        # The parent is the node, since the program may be on another host. Its sentinel never becomes ready.
+        parent = vars(process)["_ParentProcess"]("MainProcess", os.getppid(), os.pipe()[0])
+        vars(process)["_parent_process"] = parent
         if not self.is_forked:
             from zmesh._runtime.worker import exit_handlers
 

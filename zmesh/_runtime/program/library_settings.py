@@ -81,6 +81,10 @@ _SETTINGS = (
         lambda torch, name: torch.set_default_dtype(getattr(torch, name.removeprefix("torch."))),
     ),
     _Setting("matplotlib", _plot_style, lambda matplotlib, style: matplotlib.rcParams.update(style)),
+    _Setting(
+        "socket", lambda socket: socket.getdefaulttimeout(), lambda socket, seconds: socket.setdefaulttimeout(seconds)
+    ),
+    _Setting("sys", lambda sys: [sys.get_int_max_str_digits()], lambda sys, limit: sys.set_int_max_str_digits(*limit)),
 )
 
 

@@ -17,6 +17,7 @@ from typing import Any
 _settings_of = operator.attrgetter("level", "propagate", "handlers", "filters")
 _latest: "_Snapshot | None" = None
 _configured: list[str] = []  # the loggers that have the driver's configuration
+_is_fixed = False
 _originals: "weakref.WeakKeyDictionary[logging.LogRecord, logging.LogRecord]" = weakref.WeakKeyDictionary()
 # In a worker, sends a record to the driver. None if that may have exited, as for a detached actor.
 send: Callable[[logging.LogRecord], None] | None = None
@@ -89,8 +90,16 @@ def _describe(handler: logging.Handler) -> list[str]:
     return [ascii((type(handler).__qualname__, place)) for place in places]
 
 
-def take_over(config: dict[str, Any]) -> None:
-    """Configure the loggers of this worker. `config` is what `state` returned in the driver."""
+def take_over(config: dict[str, Any], *, is_final: bool = False) -> None:
+    """Configure the loggers of this worker. `config` is what `state` returned in the driver.
+
+    Args:
+        is_final: Ignore the driver's later changes.
+    """
+    global _is_fixed
+    if _is_fixed:
+        return
+    _is_fixed = is_final
     logging.disable(config["disabled"])
     for name in {*_configured, *config["loggers"]}:
         logger = logging.getLogger(name)
