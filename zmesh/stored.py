@@ -100,7 +100,7 @@ def cloud_dumps(value: Any) -> bytes:
 
 
 def dump_cell(value: Any) -> bytes:
-    """Pickle a cell of a dataset, which may be written to a file. Only one with bytecode pays for a version marker."""
+    """Pickle a cell of a dataset, whose table may be stored. Only one with bytecode pays for a version marker."""
     cell = pickling.cloud_dumps(value)
     if b"CodeType" not in cell:
         return cell
@@ -307,7 +307,7 @@ def _cell_code(python: str, marshalled: bytes) -> types.CodeType:
 
 
 def _unmarked_cell_code(*fields: Any) -> types.CodeType:
-    """Rebuild bytecode that 0.5.0 or another program has written in a cell. The arguments are those of CodeType.
+    """Rebuild bytecode that 0.5.0 has stored in a cell. The arguments are those of CodeType.
 
     Each minor version of Python numbers the instructions anew, so foreign code does not decode as a function.
     """
@@ -327,7 +327,7 @@ def _unmarked_cell_code(*fields: Any) -> types.CodeType:
 def _foreign_cell(python: str) -> ConfigError:
     return ConfigError(
         f"an object column contains a function or class that {python} compiled, which Python {_PYTHON} cannot run: "
-        "read the dataset with that Python, and write the column again as plain values, such as dicts"
+        "load the table with that Python, and save the column again as plain values, such as dicts"
     )
 
 

@@ -18,7 +18,6 @@ from tests.releases.history import LAST_RELEASE, extract_release
 from tests.releases.stored_cases import CASES, HOLD_BYTECODE, KILLED
 from tests.releases.stored_fixtures import FIXTURES, run_case
 from zmesh import stored, tune
-from zmesh.exceptions import ConfigError
 from zmesh.util.checkpoint import Store
 
 NEEDS = {"memo": "joblib", "rl": "gymnasium", "tune_optuna": "optuna"}
@@ -128,17 +127,20 @@ READ_FUNCTION = """
 import sys, pytest
 from zmesh import data, stored
 from zmesh.exceptions import ConfigError
+from zmesh.util.checkpoint import Store
 
-data.from_items([{"f": lambda x: x + 1}]).write_parquet(sys.argv[1])
-assert data.read_parquet(sys.argv[1]).take_all()[0]["f"](1) == 2
+store = Store(sys.argv[1])
+store.save("table", data.from_items([{"f": lambda x: x + 1}]).take_batch(batch_format="pyarrow"))
+table = store.load("table")
+assert data.from_arrow(table).take_all()[0]["f"](1) == 2
 stored._PYTHON = "3.99"
-with pytest.raises(ConfigError, match="read the dataset with that Python"):
-    data.read_parquet(sys.argv[1]).take_all()
+with pytest.raises(ConfigError, match="load the table with that Python"):
+    data.from_arrow(table).take_all()
 """
 
 
 @pytest.mark.slow
-def test_a_written_object_column_names_the_python_of_its_bytecode(tmp_path):
+def test_a_stored_object_column_names_the_python_of_its_bytecode(tmp_path):
     pytest.importorskip("polars")
     subprocess.run([sys.executable, "-c", READ_FUNCTION, tmp_path / "table"], check=True)
 
