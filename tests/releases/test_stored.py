@@ -86,6 +86,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "pool_globals",
         "serialization",
         "merging",
+        "scanning",
         "sentinels",
         "versions",
         "updates",
