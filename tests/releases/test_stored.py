@@ -1,6 +1,7 @@
 """What a release stored opens and resumes with this checkout, and what is stored today names no internal module."""
 
 import importlib
+import inspect
 import pickle
 import pkgutil
 import re
@@ -9,6 +10,7 @@ import sys
 import tarfile
 import types
 
+import cloudpickle
 import pytest
 
 import zmesh._runtime.values
@@ -85,6 +87,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "scanning",
         "serialization",
         "merging",
+        "scanning",
         "sentinels",
         "versions",
         "updates",
@@ -120,6 +123,34 @@ def test_pickles_of_both_formats_open_after_a_module_has_moved(monkeypatch):
 def test_a_name_from_a_newer_release_is_reported():
     with pytest.raises(AttributeError, match=r"needs tuner:Future.*upgrade zmesh"):
         stored.find("tuner:Future")
+
+
+READ_FUNCTION = """
+import sys, pytest
+from zmesh import data, stored
+from zmesh.exceptions import ConfigError
+from zmesh.util.checkpoint import Store
+
+store = Store(sys.argv[1])
+store.save("table", data.from_items([{"f": lambda x: x + 1}]).take_batch(batch_format="pyarrow"))
+table = store.load("table")
+assert data.from_arrow(table).take_all()[0]["f"](1) == 2
+stored._PYTHON = "3.99"
+with pytest.raises(ConfigError, match="load the table with that Python"):
+    data.from_arrow(table).take_all()
+"""
+
+
+@pytest.mark.slow
+def test_a_stored_object_column_names_the_python_of_its_bytecode(tmp_path):
+    pytest.importorskip("polars")
+    subprocess.run([sys.executable, "-c", READ_FUNCTION, tmp_path / "table"], check=True)
+
+
+@pytest.mark.parametrize("module", ["argparse", "asyncio.base_events", "contextlib", "typing"])
+def test_a_cell_without_a_marker_opens_under_the_python_that_wrote_it(module):
+    codes = [compile(inspect.getsource(importlib.import_module(module)), module, "exec")]
+    assert stored.load_cell(cloudpickle.dumps(codes)) == codes
 
 
 STORE_ROWS = """
