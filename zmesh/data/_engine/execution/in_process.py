@@ -107,10 +107,13 @@ def guard_forks() -> None:
     def note_threads() -> None:
         threads[:] = _system.thread_names()
 
-    os.register_at_fork(before=note_threads, after_in_child=lambda: "polars-0" in threads and _disable_polars())
+    os.register_at_fork(before=note_threads, after_in_child=lambda: _disable_polars(threads))
 
 
-def _disable_polars() -> None:
+def _disable_polars(threads_of_parent: list[str]) -> None:
+    if "polars-0" not in threads_of_parent:
+        return
+
     def refuse(*_: Any, **__: Any) -> NoReturn:
         raise RuntimeError(
             "polars does not work in this forked process, because its parent has used it for a small dataset. Set "
