@@ -23,6 +23,7 @@ class Settings:
         awaits_calls, awaits_workers: Whether the program's exit waits for the calls, and for the workers to exit.
         is_interruptible: Whether `Workers.interrupt` works, which costs each worker a call.
         replaces_leaking: Whether a worker whose memory grows from call to call is replaced.
+        broken: Why no worker can start, if that is so. It is set before any call reports that.
         held_back: The number of calls that the caller has yet to submit; None if unknown.
     """
 
@@ -44,6 +45,7 @@ class Settings:
         # An initializer may take one of `max_workers` things from a queue, so it runs again only if that is expected.
         self.replaces_leaking = initializer is None or calls_max is not None
         self.held_back: int | None = 0
+        self.broken = ""
         self.refusals = Refusals()
 
 

@@ -1,4 +1,4 @@
-"""Helpers for `Executor.map`: splitting the input into chunks, and yielding results in order."""
+"""Helpers for the maps of pools: splitting the input into chunks, and yielding results in order."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -10,18 +10,20 @@ from typing import Any
 
 
 class ItemFuture[R]:
-    """A minimal future for one call of `map`, which takes a tenth of the time and memory of a real one.
+    """A minimal future for a call that the program never sees, which takes a tenth of the time of a real one.
 
-    Args:
-        completions: A queue shared by all calls of this `map`, which receives an entry whenever one finishes.
+    Attributes:
+        on_done: At most one function, which is called with this future by the thread that gives it its outcome. Set
+            it before the call is submitted.
+        error: The call's exception, if any.
     """
 
-    __slots__ = ("_cancelled", "_completions", "_done", "_error", "_value")
+    __slots__ = ("_cancelled", "_value", "error", "is_done", "on_done")
 
-    def __init__(self, completions: "SimpleQueue[None]") -> None:
-        self._completions = completions
-        self._done = self._cancelled = False
-        self._error: BaseException | None = None
+    def __init__(self, *on_done: "Callable[[ItemFuture[R]], object]") -> None:
+        self.on_done = list(on_done)  # taking it out is atomic
+        self.is_done = self._cancelled = False
+        self.error: BaseException | None = None
         self._value: R
 
     def set_running_or_notify_cancel(self) -> bool:
@@ -34,36 +36,56 @@ class ItemFuture[R]:
 
     def cancel(self) -> None:
         """Prevent the call from starting. If it is already running, its result is discarded."""
-        if not self._done:
+        if not self.is_done:
             self._cancelled = True
             self.set_exception(futures.CancelledError())
 
     def set_result(self, value: R) -> None:
         """Record the call's return value. Thread-safe."""
         self._value = value
-        self._done = True
-        self._completions.put(None)
+        self._finish()
 
     def set_exception(self, error: BaseException) -> None:
         """Record the call's exception. Thread-safe."""
-        self._error = error
-        self._done = True
-        self._completions.put(None)
+        self.error = error
+        self._finish()
 
-    def result(self, timeout: float | None = None) -> R:
-        """Wait for the call and return its result. Only the thread that iterates over the results calls this."""
-        deadline = None if timeout is None else monotonic() + timeout
-        while not self._done:
-            try:
-                self._completions.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
-            except Empty:
-                raise TimeoutError from None
+    def _finish(self) -> None:
+        self.is_done = True
         try:
-            if self._error is not None:
-                raise self._error
+            on_done = self.on_done.pop()
+        except IndexError:  # it was cancelled while it ran
+            return
+        on_done(self)
+
+    def outcome(self) -> R:
+        """Return the result of a call that is done, or raise its exception."""
+        try:
+            if self.error is not None:
+                raise self.error
             return self._value
         finally:
             del self  # the traceback of the error has this frame
+
+
+class Completions:
+    """Lets one thread wait for the `ItemFuture`s of a map, in any order."""
+
+    def __init__(self) -> None:
+        self._signals: SimpleQueue[None] = SimpleQueue()
+
+    def signal(self, _: object) -> None:
+        """Wake that thread, because a future is done. Thread-safe."""
+        if self._signals.empty():
+            self._signals.put(None)
+
+    def wait_for(self, future: ItemFuture[Any], deadline: float | None) -> None:
+        """Wait until a future is done. Raise TimeoutError at the deadline."""
+        while not future.is_done:
+            try:
+                self._signals.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
+            except Empty:
+                raise TimeoutError from None
 
 
 type AnyFuture[R] = futures.Future[R] | ItemFuture[R]
@@ -92,6 +114,7 @@ def iter_results[R](
     waiting: "deque[AnyFuture[R]]",
     following: "Iterator[AnyFuture[R]]",
     deadline: float | None,
+    completions: Completions,
     verify: Callable[[], None],
 ) -> Iterator[R]:
     """Yield results in order, submitting one call from `following` after each. Cancel the remainder on exit.
@@ -102,15 +125,18 @@ def iter_results[R](
     try:
         while waiting:
             verify()
-            yield _result(waiting.popleft(), deadline)  # keeps no reference to the result
+            yield _result(waiting.popleft(), deadline, completions)  # keeps no reference to the result
             waiting.extend(islice(following, 1))
     finally:
         for item in waiting:
             item.cancel()
 
 
-def _result[R](item: "AnyFuture[R]", deadline: float | None) -> R:
+def _result[R](item: "AnyFuture[R]", deadline: float | None, completions: Completions) -> R:
     try:
+        if isinstance(item, ItemFuture):
+            completions.wait_for(item, deadline)
+            return item.outcome()
         return item.result(None if deadline is None else deadline - monotonic())
     except BaseException:
         item.cancel()  # after a timeout

@@ -30,7 +30,6 @@ class Engine:
 
     Attributes:
         lock: Guards the dispatcher. No user code runs under it.
-        broken: Why no worker can start, if that is so.
     """
 
     def __init__(
@@ -41,7 +40,6 @@ class Engine:
             workers.hosts, max_workers, settings.calls_max, random.Random(), places_workers=workers.places_workers
         )
         self.lock = GuardedRLock()
-        self.broken = ""
         self.is_closed = False
         self._settings = settings
         # It starts its thread when that is needed, and lets it finish its work before the program ends.
@@ -58,8 +56,8 @@ class Engine:
             BrokenProcessPool: The initializer failed.
         """
         with self.lock:
-            if self.broken:
-                raise BrokenProcessPool(self.broken)
+            if self._settings.broken:
+                raise BrokenProcessPool(self._settings.broken)
             if self.is_closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             if not self._is_running:
@@ -197,7 +195,7 @@ class Engine:
 
     def _fail_queued(self, error: BaseException) -> None:
         with self.lock:
-            self.broken = str(error)
+            self._settings.broken = str(error)
             calls, self.dispatcher.queue = self.dispatcher.queue, deque()
         for call in calls:
             if call.begin():

@@ -13,7 +13,6 @@ from concurrent import futures
 from concurrent.futures import process as standard
 from functools import partial
 from itertools import islice
-from queue import SimpleQueue
 from threading import Lock, Semaphore
 from time import monotonic
 from typing import Any
@@ -22,10 +21,9 @@ from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Captured
 from zmesh._parallel.calls import Call, Settings
 from zmesh._parallel.chunk_sizes import ChunkSizer
-from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.chunks import AnyFuture, Completions, ItemFuture, call_each, chunks_of, flatten, iter_results
 from zmesh._parallel.engines import Engines
 from zmesh._parallel.refusals import Future
-from zmesh._parallel.slices import SlicedMap
 from zmesh._parallel.stub import SentAsStub
 
 _NO_KEYWORDS: dict[str, Any] = {}
@@ -98,7 +96,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     @property
     def _broken(self) -> str:  # type: ignore[override]
-        return next((engine.broken for engine in self._engines.all if engine.broken), "")
+        return self._settings.broken
 
     @property
     def _shutdown_thread(self) -> bool:  # type: ignore[override]
@@ -115,13 +113,13 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             RuntimeError: The executor has been shut down, or the program is exiting.
             BrokenProcessPool: The initializer failed.
         """
-        return self._submit_captured(self._engines.capture(fn), args, kwargs)
-
-    def _submit_captured(self, function: Captured, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future:
         future = Future()
         future.refusals = self._settings.refusals
-        self._engines.add([Call(*function.for_arguments(args, kwargs), future)])
+        self._add(self._engines.capture(fn), args, kwargs, future)
         return future
+
+    def _add(self, function: Captured, args: tuple[Any, ...], kwargs: dict[str, Any], future: "AnyFuture[Any]") -> None:
+        self._engines.add([Call(*function.for_arguments(args, kwargs), future)])
 
     def _sizer_for(self, function: Captured) -> ChunkSizer:
         """Return the sizer of the previous map if that had the same function."""
@@ -129,16 +127,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._last_map = _, sizer = function, sizer if function is previous else ChunkSizer()
         sizer.begin_map(self._max_workers)
         return sizer
-
-    def _submit_sliced(
-        self, function: Captured, sizer: ChunkSizer, chunks: Iterable[tuple[Any, ...]]
-    ) -> "list[futures.Future[list[Any]]]":
-        """Submit chunks that may be divided further, for a function that `slices.sliced` has returned."""
-        sliced_map = SlicedMap(function, sizer, self._engines.of(function).requeue)
-        parts = [sliced_map.add(chunk) for chunk in chunks]
-        if parts:
-            self._engines.add([call for call, _ in parts])
-        return [future for _, future in parts]
 
     def map[R](
         self,
@@ -168,26 +156,33 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         if buffersize is not None:
             buffersize = as_integer("buffersize", buffersize, 1, INT32_MAX)
         deadline = None if timeout is None else monotonic() + timeout
-        items, verify = zip(*iterables, strict=False), self._settings.refusals.verify
+        items, completions, verify = zip(*iterables, strict=False), Completions(), self._settings.refusals.verify
         if chunksize == 1:
-            submitted = self._submit_each(fn, items, iterables)
-            return iter_results(deque(islice(submitted, buffersize)), submitted, deadline, verify)
+            submitted = self._submit_each(fn, items, iterables, completions)
+            return iter_results(deque(islice(submitted, buffersize)), submitted, deadline, completions, verify)
         each: Callable[..., list[R]] = partial(call_each, fn)
-        submitted_chunks = self._submit_each(each, zip(chunks_of(items, chunksize), strict=True), iterables)
-        results = iter_results(deque(islice(submitted_chunks, buffersize)), submitted_chunks, deadline, verify)
+        submitted_chunks = self._submit_each(
+            each, zip(chunks_of(items, chunksize), strict=True), iterables, completions
+        )
+        results = iter_results(
+            deque(islice(submitted_chunks, buffersize)), submitted_chunks, deadline, completions, verify
+        )
         return flatten(results)
 
     def _submit_each[R](
-        self, function: Callable[..., R], items: Iterable[tuple[Any, ...]], inputs: Iterable[Iterable[Any]]
+        self,
+        function: Callable[..., R],
+        items: Iterable[tuple[Any, ...]],
+        inputs: Iterable[Iterable[Any]],
+        completions: Completions,
     ) -> "Iterator[AnyFuture[R]]":
         if getattr(self.submit, "__func__", None) is not Executor.submit:  # tqdm has put its own there
             yield from (self.submit(function, *args) for args in items)
             return
-        completions: SimpleQueue[None] = SimpleQueue()
         current = self._engines.capture_for_items(function, inputs)
         for args in items:
-            item: ItemFuture[R] = ItemFuture(completions)
-            self._engines.add([Call(*current().for_arguments(args, _NO_KEYWORDS), item)])
+            item: ItemFuture[R] = ItemFuture(completions.signal)
+            self._add(current(), args, _NO_KEYWORDS, item)
             yield item
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:

@@ -4,23 +4,23 @@
 public methods, and do not call their `__init__`.
 """
 
-import itertools
-import operator
+import contextlib
+import logging
 import queue
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import CancelledError, Future
 from functools import cached_property, partial
 from multiprocessing import TimeoutError as PoolTimeoutError
 from multiprocessing import pool as standard
+from time import monotonic
 from types import FunctionType
-from typing import Any
+from typing import Any, cast
 
 from zmesh._base.validation import INT32_MAX, as_integer
-from zmesh._parallel.chunks import call_each, chunks_of
+from zmesh._parallel.chunks import Completions, ItemFuture, call_each, chunks_of
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.latch import Latch
-from zmesh._parallel.slices import sliced
+from zmesh._parallel.slices import SlicedMap, sliced
 from zmesh._parallel.stub import SentAsStub
 from zmesh._runtime.program import ray_mode
 
@@ -31,7 +31,7 @@ class AsyncResult(standard.AsyncResult[Any]):
     """The result of an asynchronous Pool call. Thread-safe.
 
     Args:
-        futures: The futures of the call's chunks.
+        futures: The futures of the call's chunks, which have not been submitted yet.
         joined: Combines the results of the chunks into the final result.
         callback: Called with the result before `get` returns it.
         error_callback: Called with the exception before `get` raises it.
@@ -41,15 +41,14 @@ class AsyncResult(standard.AsyncResult[Any]):
 
     def __init__(
         self,
-        futures: "list[Future[Any]]",
+        futures: list[ItemFuture[Any]],
         joined: Callable[[list[Any]], Any],
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
         calling_back: "threading.RLock | None" = None,
         verify: Callable[[], object] = tuple,
     ) -> None:
-        self._verify = verify
-        self._joined, self._calling_back = joined, calling_back or threading.RLock()
+        self._joined, self._calling_back, self._verify = joined, calling_back or threading.RLock(), verify
         self._callbacks = callback, error_callback
         self._futures = futures
         self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
@@ -60,9 +59,9 @@ class AsyncResult(standard.AsyncResult[Any]):
         if not futures:
             self._finish()
         for future in futures:
-            future.add_done_callback(self._on_part_done)
+            future.on_done.append(self._on_part_done)
 
-    def _on_part_done(self, _: "Future[Any]") -> None:
+    def _on_part_done(self, _: object) -> None:
         with self._lock:
             self._number_left -= 1
             if self._number_left:
@@ -71,22 +70,23 @@ class AsyncResult(standard.AsyncResult[Any]):
 
     def _finish(self) -> None:
         callback, error_callback = self._callbacks
+        futures, self._futures = self._futures, []
+        failed = next((future for future in futures if future.error is not None), None)
         try:
-            # An error that has been raised counts as seen by the program; see _parallel/refusals.py.
-            errors = (Future.exception(future) for future in self._futures if error_callback is None)
-            self._error = next((error for error in errors if error is not None), None)
-            if self._error is None:
-                self._value = self._joined([Future.result(future) for future in self._futures])
-        except (Exception, CancelledError, SystemExit, KeyboardInterrupt) as error:
-            self._error = error
-        self._futures = []
-        try:
-            if self._error is not None and error_callback is not None:
+            if failed is None:
+                self._value = self._joined([future.outcome() for future in futures])
+                if callback is not None:
+                    with self._calling_back:
+                        callback(self._value)
+                return
+            self._error = error = cast("BaseException", failed.error)
+            if error_callback is not None:
+                with contextlib.suppress(type(error)):
+                    raise error  # so it counts as seen by the program; see refusals.py
                 with self._calling_back:
-                    error_callback(self._error)
-            elif self._error is None and callback is not None:
-                with self._calling_back:
-                    callback(self._value)
+                    error_callback(error)
+        except Exception:
+            logging.getLogger("concurrent.futures").exception("exception calling callback for %r", self)
         finally:
             self._done.set()
 
@@ -125,10 +125,12 @@ class AsyncResult(standard.AsyncResult[Any]):
 class IMapIterator:
     """An iterator over the results of `imap` or `imap_unordered`."""
 
-    def __init__(self) -> None:
+    def __init__(self, verify: Callable[[], object] = tuple) -> None:
         # Futures in the order in which `next` returns their results, and None behind the last.
-        self._futures: queue.SimpleQueue[Future[Any] | None] = queue.SimpleQueue()
-        self._head: Future[Any] | None = None  # it was not ready at a timeout
+        self._futures: queue.SimpleQueue[ItemFuture[Any] | None] = queue.SimpleQueue()
+        self._head: ItemFuture[Any] | None = None  # it was not ready at a timeout
+        self._completions, self._verify = Completions(), verify
+        self._reading = threading.Lock()
 
     def __iter__(self) -> "IMapIterator":
         return self
@@ -139,19 +141,21 @@ class IMapIterator:
         Raises:
             multiprocessing.TimeoutError: No result was ready within `timeout` seconds. A later call may return it.
         """
+        deadline = None if timeout is None else monotonic() + timeout
+        with self._reading:
+            try:
+                if self._head is None:
+                    self._head = self._futures.get(timeout=timeout)
+                if self._head is None:
+                    self._futures.put(None)
+                    raise StopIteration
+                self._completions.wait_for(self._head, deadline)
+            except queue.Empty, TimeoutError:
+                raise PoolTimeoutError from None
+            future, self._head = self._head, None
+        self._verify()
         try:
-            if self._head is None:
-                self._head = self._futures.get(timeout=timeout)
-            if self._head is None:
-                self._futures.put(None)
-                raise StopIteration
-            if not self._head.done() and timeout is not None:
-                self._head.exception(timeout)
-        except queue.Empty, TimeoutError:
-            raise PoolTimeoutError from None
-        future, self._head = self._head, None
-        try:
-            return future.result()
+            return future.outcome()
         except StopIteration as error:  # it would end the caller's loop, and drop the remaining results
             raise RuntimeError("the function raised StopIteration") from error
 
@@ -162,47 +166,53 @@ class IMapIterator:
 class _Feeder:
     """Reads the input of an `imap` and submits its calls, in a background thread."""
 
-    def __init__(self, submit: Callable[[Any], "Future[Any]"], items: Iterable[Any], *, ordered: bool) -> None:
-        self.results = IMapIterator()
-        self._put = self.results._futures.put
+    def __init__(
+        self,
+        submit: Callable[[Any, ItemFuture[Any]], None],
+        items: Iterable[Any],
+        results: IMapIterator,
+        *,
+        ordered: bool,
+    ) -> None:
+        self._put, self._signal = results._futures.put, results._completions.signal
         self._submit = submit
         self._items = items
         self._ordered = ordered
-        self._slots = threading.Semaphore(IN_FLIGHT_MAX)
-        self._unfinished = 1  # calls that have not ended, and this thread
-        self._lock = threading.Lock()
+        self._finished: queue.SimpleQueue[None] = queue.SimpleQueue()  # an entry for each call
         self.stopped = False
         self.thread = threading.Thread(target=self._run, name="zmesh-pool", daemon=True)
         self.thread.start()
 
     def _run(self) -> None:
+        count = 0  # of the calls that are not known to have finished
+        main_thread = threading.main_thread()
         try:
             for item in self._items:
-                self._slots.acquire()
-                if self.stopped or not threading.main_thread().is_alive():  # the program ends
+                if count == IN_FLIGHT_MAX:
+                    self._finished.get()
+                    count -= 1
+                if self.stopped or not main_thread.is_alive():  # the program ends
                     break
-                future = self._submit(item)
-                self._add_unfinished(1)
+                future: ItemFuture[Any] = ItemFuture(self._on_done)
+                self._submit(item, future)
+                count += 1
                 if self._ordered:
                     self._put(future)
-                future.add_done_callback(self._on_done)
         except Exception as error:  # of the input, or the pool was terminated
-            failed: Future[Any] = Future()
+            failed: ItemFuture[Any] = ItemFuture(self._signal)
             failed.set_exception(error)
             self._put(failed)
-        self._add_unfinished(-1)
-
-    def _on_done(self, future: "Future[Any]") -> None:
         if not self._ordered:
-            self._put(future)
-        self._slots.release()
-        self._add_unfinished(-1)
+            for _ in range(count):
+                self._finished.get()
+        self._put(None)
 
-    def _add_unfinished(self, by: int) -> None:
-        with self._lock:
-            self._unfinished += by
-            if not self._unfinished:
-                self._put(None)
+    def _on_done(self, future: ItemFuture[Any]) -> None:
+        if self._ordered:
+            self._signal(future)
+        else:
+            self._put(future)
+        self._finished.put(None)
 
 
 class _RemoteWorker:
@@ -302,8 +312,9 @@ class Pool(SentAsStub, standard.Pool):
             from zmesh._api import functions as api
 
             args, kwds = api.get(api.put((tuple(args), kwds)))
-        future = self._executor.submit(func, *args, **(kwds or {}))
-        return self._result_of([future], operator.itemgetter(0), callback, error_callback)
+        result, executor = self._result_of(1, _only, callback, error_callback), self._executor
+        executor._add(executor._engines.capture(func), tuple(args), dict(kwds or {}), result._futures[0])
+        return result
 
     # Many calls.
 
@@ -357,17 +368,21 @@ class Pool(SentAsStub, standard.Pool):
         captured = engines.capture(self._sliced(func, is_star=is_star)) if may_slice else None
         workers = engines.workers_expected()
         size = chunksize or -(-len(items) // (4 * workers)) or 1
+        sliced_map = None
         if captured is not None and not captured.has_members_in(items):  # each chunk needs its own copy of those
             plain, _, _ = captured.for_arguments((), {})  # which maps can share
-            sizer = executor._sizer_for(plain)
-            if sizer.is_instant(len(items)):
+            sliced_map = SlicedMap(plain, executor._sizer_for(plain), engines.of(plain).requeue)
+            if sliced_map.sizer.is_instant(len(items)):
                 size = -(-len(items) // workers)
-            futures = executor._submit_sliced(plain, sizer, chunks_of(items, size))
-        else:
-            captured = engines.capture(partial(call_each if is_star else _each, func))
-            futures = [executor._submit_captured(captured, (chunk,), {}) for chunk in chunks_of(items, size)]
-        result = self._result_of(futures, _chained, callback, error_callback)
-        result._chunksize = size
+        chunks = [items[start : start + size] for start in range(0, len(items), size)]
+        result = self._result_of(len(chunks), _chained, callback, error_callback)
+        result._chunksize, parts = size, zip(chunks, result._futures, strict=True)
+        if sliced_map is not None:
+            engines.add([sliced_map.add(chunk, future) for chunk, future in parts])
+            return result
+        captured = engines.capture(partial(call_each if is_star else _each, func))
+        for chunk, future in parts:
+            executor._add(captured, (chunk,), {}, future)
         return result
 
     def _sliced(self, func: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
@@ -378,8 +393,9 @@ class Pool(SentAsStub, standard.Pool):
             self._last_sliced = (func, is_star, wrapper) if type(func) is FunctionType else (None, False, None)
         return wrapper  # type: ignore[no-any-return]
 
-    def _result_of(self, futures: "list[Future[Any]]", joined: Any, callback: Any, error_callback: Any) -> AsyncResult:
+    def _result_of(self, count: int, joined: Any, callback: Any, error_callback: Any) -> AsyncResult:
         verify = self._executor._settings.refusals.verify
+        futures: list[ItemFuture[Any]] = [ItemFuture() for _ in range(count)]
         return AsyncResult(futures, joined, callback, error_callback, self._calling_back, verify)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
@@ -398,9 +414,12 @@ class Pool(SentAsStub, standard.Pool):
         executor = self._executor
         current = executor._engines.capture_for_items(func if chunksize == 1 else partial(_each, func), [iterable])
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
-        feeder = _Feeder(lambda item: executor._submit_captured(current(), (item,), {}), items, ordered=ordered)
+        results = IMapIterator(executor._settings.refusals.verify)
+        feeder = _Feeder(
+            lambda item, future: executor._add(current(), (item,), {}, future), items, results, ordered=ordered
+        )
         self._feeders = [other for other in self._feeders if other.thread.is_alive()] + [feeder]
-        return feeder.results if chunksize == 1 else (result for chunk in feeder.results for result in chunk)
+        return results if chunksize == 1 else (result for chunk in results for result in chunk)
 
     # Shutdown.
 
@@ -435,8 +454,15 @@ class Pool(SentAsStub, standard.Pool):
             self._executor._settings.refusals.check()
 
 
+def _only(results: list[Any]) -> Any:
+    return results[0]
+
+
 def _chained(chunks: list[list[Any]]) -> list[Any]:
-    return list(itertools.chain.from_iterable(chunks))
+    results: list[Any] = []
+    for chunk in chunks:
+        results += chunk
+    return results
 
 
 def _each(function: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:

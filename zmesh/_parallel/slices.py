@@ -9,22 +9,24 @@ import functools
 import os
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError
 from time import perf_counter
 from typing import Any
 
 from zmesh._parallel.callables import Captured, keep_for_series
 from zmesh._parallel.calls import Call
 from zmesh._parallel.chunk_sizes import ChunkSizer
+from zmesh._parallel.chunks import ItemFuture
 
 
 def run_slice(function: Any, is_star: bool, series: bytes, limit_s: float, items: Any) -> tuple[float, list[Any]]:
     """In a worker, call a function for items until the time is up. Return the duration and the results."""
     del series
-    results, started = [], perf_counter()
+    results, clock = [], perf_counter
+    deadline = (started := clock()) + limit_s
     for item in items:
         results.append(function(*item) if is_star else function(item))
-        if perf_counter() > started + limit_s:
+        if clock() > deadline:
             break
     return perf_counter() - started, results
 
@@ -48,23 +50,22 @@ class SlicedMap:
         self.lock = threading.Lock()
         self.items_left = 0  # those of the slices that have not finished
 
-    def add(self, items: tuple[Any, ...]) -> tuple["Slice", "Future[list[Any]]"]:
-        """Return a chunk's call, and the future of its results."""
-        chunk = _Chunk(items)
+    def add(self, items: Sequence[Any], future: ItemFuture[list[Any]]) -> "Slice":
+        """Return the call for a chunk, whose results this future gets."""
+        chunk = _Chunk(items, future)
         with self.lock:
             self.items_left += len(items)
-        return Slice(self, chunk, 0, len(items)), chunk.future
+        return Slice(self, chunk, 0, len(items))
 
 
 class _Chunk:
     __slots__ = ("error", "failed_at", "future", "items", "left", "results")
 
-    def __init__(self, items: tuple[Any, ...]) -> None:
-        self.items = items
+    def __init__(self, items: Sequence[Any], future: ItemFuture[list[Any]]) -> None:
+        self.items, self.future = items, future
         self.left = self.failed_at = len(items)
         self.results: list[Any] = [None] * len(items)
         self.error: BaseException | None = None
-        self.future: Future[list[Any]] = Future()
 
 
 class _Range:

@@ -621,8 +621,9 @@ def _sched_attr() -> _SchedAttr | None:
 
 def loaded_libraries() -> set[str]:
     """Return the paths of the shared libraries in this process."""
-    with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as lines:
-        return {os.fsdecode(line.split(maxsplit=5)[-1].rstrip()) for line in lines if b".so" in line}
+    with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as file:
+        paths = {line.partition(b" /")[2] for line in file.read().split(b"\n") if b".so" in line}
+        return {f"/{os.fsdecode(path)}" for path in paths if path}
     return set()
 
 

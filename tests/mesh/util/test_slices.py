@@ -13,6 +13,7 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh._parallel import chunk_sizes, slices
+from zmesh._parallel.chunks import ItemFuture
 from zmesh.util.multiprocessing import Pool
 
 
@@ -29,8 +30,8 @@ def test_generated_schedules_give_the_serial_outcome(seed):
     sliced_map = slices.SlicedMap(None, chunk_sizes.ChunkSizer(), queue.appendleft)
     failing = set(rng.sample(range(300), rng.choice([0, 0, 1, 5])))
     chunks = [tuple(range(start, start + rng.randint(1, 100))) for start in range(0, 300, 100)]
-    calls, futures = zip(*map(sliced_map.add, chunks), strict=True)
-    queue.extend(calls)
+    futures = [ItemFuture(id) for _ in chunks]
+    queue.extend(map(sliced_map.add, chunks, futures, strict=True))
 
     def function(item):
         ran[item] += 1
@@ -57,9 +58,9 @@ def test_generated_schedules_give_the_serial_outcome(seed):
     assert (max(ran.values()), sliced_map.items_left) == (1, 0)
     for chunk, future in zip(chunks, futures, strict=True):
         if errors := failing.intersection(chunk):
-            assert future.exception(0).args == (min(errors),)
+            assert future.error.args == (min(errors),)
         else:
-            assert future.result(0) == [-item for item in chunk]
+            assert future.outcome() == [-item for item in chunk]
 
 
 def test_slices_shrink_towards_the_end_of_a_map():
@@ -79,7 +80,7 @@ def test_a_small_overhead_does_not_let_slow_items_hold_a_worker_for_seconds():
 
 def test_the_overhead_of_a_finished_map_does_not_count_for_the_next():
     sizer = chunk_sizes.ChunkSizer()
-    call, _ = slices.SlicedMap(None, sizer, None).add((0,))
+    call = slices.SlicedMap(None, sizer, None).add((0,), ItemFuture(id))
     call.future.set_result((0.03, [0]))
     sizer.begin_map(workers=2)
     slices.record_overhead([call], 0.031)

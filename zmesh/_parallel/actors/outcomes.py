@@ -73,6 +73,7 @@ class Outcomes:
         self._health.failed(proxy.worker.host, error)
         if getattr(error, "actor_init_failed", False):
             batch.broken = failure = broken_pool(f"the initializer failed: {error}", error)
+            self._settings.broken = str(failure)
         else:
             failure = broken_pool(str(error), error)
         if not (has_started or may_have_run or self._settings.initializer is not None or self.is_killed):

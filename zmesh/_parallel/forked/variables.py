@@ -261,7 +261,9 @@ class Variables:
                 self._known[slot].refresh()
         if new:
             inherited = self._ask(new)  # the template works meanwhile
+            started_s = perf_counter()
             variables = [_Variable(slot, self._shared, self.large) for slot in new]
+            budget_allows(perf_counter() - started_s)
             for variable, digest in zip(variables, inherited(), strict=True):
                 variable.version = int(variable.digest != digest)
                 self._known[variable.slot] = variable

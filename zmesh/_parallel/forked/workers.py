@@ -372,7 +372,7 @@ class ForkedWorkers:
             error = self._load_error(record[1])
             if record[0] == BROKEN:
                 broken = BrokenProcessPool(f"the initializer failed: {type(error).__name__}: {error}")
-                broken.__cause__, error = error, broken
+                broken.__cause__, error, self._settings.broken = error, broken, str(broken)
             call.future.set_exception(error)
         return broken
 
