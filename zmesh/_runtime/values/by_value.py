@@ -451,15 +451,17 @@ def _annotation_globals(function: types.FunctionType) -> tuple[str, ...]:
 
 def _sendable_annotations(hints: dict[str, Any]) -> dict[str, Any]:
     """Replace those that cannot be pickled by their text, since a worker rarely needs the classes that they name."""
-    sendable = dict(hints)
+    replaced = {}
     for name, hint in hints.items():
         if type(hint) is not type or hint.__module__ != "builtins":
             with THREAD.using(probed=(id(hint),)):
                 if failure_of(hint) is not None:
                     import annotationlib
 
-                    sendable[name] = annotationlib.type_repr(hint).replace("__main__.", "")
-    return sendable
+                    replaced[name] = annotationlib.type_repr(hint).replace("__main__.", "")
+    return (
+        hints | replaced if replaced else hints
+    )  # a dataclass's __init__ holds the same dict, and memo's keys show it
 
 
 def _evaluated_fields(cls: type[Any]) -> dict[str, Any]:
