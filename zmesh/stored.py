@@ -307,21 +307,23 @@ def _cell_code(python: str, marshalled: bytes) -> types.CodeType:
 
 
 def _unmarked_cell_code(*fields: Any) -> types.CodeType:
-    """Rebuild bytecode that 0.5.0 has stored in a cell. The arguments are those of CodeType.
+    """Rebuild bytecode that 0.5.0 has stored in a cell. The arguments are those of CodeType."""
+    if not _is_of_this_python(fields[6]):
+        raise _foreign_cell("another Python")
+    return types.CodeType(*fields)
 
-    Each minor version of Python numbers the instructions anew, so foreign code does not decode as a function.
-    """
+
+def _is_of_this_python(instructions: bytes) -> bool:
+    """Each minor version of Python numbers the instructions anew, so foreign code does not decode as a function."""
     import dis
 
-    instructions, names, at = fields[6], [], 0
+    names, at = [], 0
     while at < len(instructions):
         names.append(name := dis.opname[instructions[at]])
         start, at = at + 2, at + 2 + 2 * vars(dis)["_inline_cache_entries"].get(name, 0)
         if name not in dis.opmap or name.startswith(("CACHE", "INSTRUMENTED")) or any(instructions[start:at]):
-            raise _foreign_cell("another Python")
-    if "RESUME" not in names or not names[-1].startswith(("RETURN_VALUE", "RERAISE", "RAISE_VARARGS", "JUMP")):
-        raise _foreign_cell("another Python")
-    return types.CodeType(*fields)
+            return False
+    return "RESUME" in names and names[-1].startswith(("RETURN_VALUE", "RERAISE", "RAISE_VARARGS", "JUMP"))
 
 
 def _foreign_cell(python: str) -> ConfigError:
@@ -332,10 +334,12 @@ def _foreign_cell(python: str) -> ConfigError:
 
 
 def _code_without_version(*fields: Any) -> types.CodeType:
-    """Refuse the bytecode of format 1, which may be that of any Python. The arguments are those of CodeType."""
+    """Rebuild the bytecode of format 1, which may be that of any Python. The arguments are those of CodeType."""
+    if _is_of_this_python(fields[6]):
+        return types.CodeType(*fields)
     name, free_variables = fields[12], fields[16]
     if not name.startswith(UNUSED_CODE):
-        raise ConfigError(f"the stored value contains the function {name}, from an unknown Python: {_MIGRATION}")
+        raise ConfigError(f"the stored value contains the function {name}, from another Python: {_MIGRATION}")
     return (lambda: None).__code__.replace(co_freevars=free_variables)
 
 

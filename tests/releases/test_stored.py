@@ -34,8 +34,7 @@ def recorded_cases():
         with tarfile.open(archive) as tar:
             names = [name for name in tar.getnames() if "/" not in name]
         for name in names:
-            needs_migration = (commit, name) == (FORMAT_1, "code") or not sys.version.startswith(f"{python}.")
-            if not (name in HOLD_BYTECODE and needs_migration):
+            if name not in HOLD_BYTECODE or sys.version.startswith(f"{python}."):
                 yield pytest.param(archive, name, id=f"{commit}-{name}", marks=[] if name in FAST else pytest.mark.slow)
 
 
@@ -47,11 +46,10 @@ def test_what_a_release_stored_opens(archive, name, tmp_path):
     run_case("open", name, tmp_path / name)
 
 
-@pytest.mark.parametrize("archive", sorted(FIXTURES.glob(f"{FORMAT_1}-*")), ids=lambda path: path.name)
-def test_bytecode_without_a_version_is_refused(archive, tmp_path):
-    with tarfile.open(archive) as tar:
+def test_another_pythons_bytecode_is_refused_without_a_version_marker(tmp_path):
+    with tarfile.open(FIXTURES / f"{FORMAT_1}-python3.11.tar.xz") as tar:
         tar.extractall(tmp_path, [member for member in tar if member.name.startswith("code/")])
-    with pytest.raises(zmesh.exceptions.ConfigError, match=r"<lambda>, from an unknown Python.*migrate_python"):
+    with pytest.raises(zmesh.exceptions.ConfigError, match=r"<lambda>, from another Python.*migrate_python"):
         Store(tmp_path / "code/states").load("values")
 
 
@@ -87,7 +85,6 @@ def test_every_loader_of_values_has_a_stable_name():
         "scanning",
         "serialization",
         "merging",
-        "scanning",
         "sentinels",
         "versions",
         "updates",
