@@ -105,7 +105,7 @@ def test_a_host_that_has_the_very_directory_uses_it(cluster):
     job = cluster.hosts.run(HOST, submit, cwd=project.path).stdout.strip()
     project.zmesh("job", "wait", job)
     assert (project.there / "notes.txt").read_text() == "minehere\n"
-    assert "has your very directories" in project.zmesh("job", "fetch", job, status=1)
+    assert "nothing to fetch" in project.run("job", "fetch", job).stderr
 
 
 def test_a_job_from_a_directory_that_is_never_shared_starts_in_an_empty_one(cluster):
