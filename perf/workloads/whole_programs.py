@@ -51,7 +51,8 @@ POOLS = {
         EXECUTOR, "", "x", "sum(future.result() for future in [pool.submit(job, n) for n in range(20_000)])"
     ),
     "`Executor.map`, 20,000 items": _pool(EXECUTOR, "", "x % 7", "sum(pool.map(job, range(20_000)))"),
-    "`Pool.map`, 2,000,000 items": _pool(POOL, "", "x % 7", "sum(pool.map(job, range(2_000_000)))"),
+    "`Pool.map`, a range of 2,000,000": _pool(POOL, "", "x % 7", "sum(pool.map(job, range(2_000_000)))"),
+    "The same from a list": _pool(POOL, "", "x % 7", "sum(pool.map(job, list(range(2_000_000))))"),
     "`starmap`, 500,000 items": _pool(POOL, "", "x", "sum(pool.starmap(max, zip(range(500_000), range(500_000))))"),
     "`imap`, 20,000 items": _pool(POOL, "", "x % 7", "sum(pool.imap(job, range(20_000)))"),
     "`imap_unordered` in chunks": _pool(POOL, "", "x % 7", "sum(pool.imap_unordered(job, range(1_000_000), 500))"),

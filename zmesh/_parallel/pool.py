@@ -361,8 +361,8 @@ class Pool(SentAsStub, standard.Pool):
         is_star: bool,
     ) -> AsyncResult:
         self._check_running()
-        items, executor = list(iterable), self._executor
-        engines = executor._engines
+        items: Any = iterable if type(iterable) is range else list(iterable)  # its slices are sent as ranges
+        executor, engines = self._executor, self._executor._engines
         may_slice = not chunksize and executor._max_tasks_per_child is None  # that limit counts chunks
         may_slice = may_slice and len(items) > engines.max_workers
         captured = engines.capture(self._sliced(func, is_star=is_star)) if may_slice else None
