@@ -329,9 +329,10 @@ def shards(*hosts):
     [
         "zmesh.Executor().map(is_near, shards(1, 1, 1, 2, 1, 2, 2, 2))",
         "zmesh.util.multiprocessing.Pool().starmap(is_near, zip(shards(2, 2, 2, 1, 2, 1, 1, 1)), 1)",
+        "zmesh.util.multiprocessing.Pool().map(is_near, shards(2, 2, 2, 2, 2, 2, 1, 1), 1)",
         "zmesh.Executor().submit(is_near, shard=shard).result() for shard in shards(1, 1, 1, 2, 1, 2, 2, 2)",
     ],
-    ids=["Executor", "Pool", "single calls"],
+    ids=["Executor", "Pool.starmap", "Pool.map", "single calls"],
 )
 def test_the_calls_of_a_pool_run_where_their_inputs_are(cluster, call):
     assert cluster.ask(0, f"{PROGRAM}{POOL_INPUTS}print(sum({call}))", seconds=120) == 8

@@ -361,7 +361,8 @@ class Pool(SentAsStub, standard.Pool):
         is_star: bool,
     ) -> AsyncResult:
         self._check_running()
-        items: Any = iterable if type(iterable) is range else list(iterable)  # its slices are sent as ranges
+        # Chunks are immutable, so that a call may wait for the host that has its arguments. Ranges stay small.
+        items: Any = iterable if type(iterable) is range else tuple(iterable)
         executor, engines = self._executor, self._executor._engines
         may_slice = not chunksize and executor._max_tasks_per_child is None  # that limit counts chunks
         may_slice = may_slice and len(items) > engines.max_workers
