@@ -125,11 +125,12 @@ class AsyncResult(standard.AsyncResult[Any]):
 class IMapIterator:
     """An iterator over the results of `imap` or `imap_unordered`."""
 
-    def __init__(self, verify: Callable[[], object] = tuple) -> None:
+    def __init__(self) -> None:
         # Futures in the order in which `next` returns their results, and None behind the last.
         self._futures: queue.SimpleQueue[ItemFuture[Any] | None] = queue.SimpleQueue()
         self._head: ItemFuture[Any] | None = None  # it was not ready at a timeout
-        self._completions, self._verify = Completions(), verify
+        self._completions = Completions()
+        self._verify: Callable[[], object] = tuple  # set by the pool
         self._reading = threading.Lock()
 
     def __iter__(self) -> "IMapIterator":
@@ -415,7 +416,8 @@ class Pool(SentAsStub, standard.Pool):
         executor = self._executor
         current = executor._engines.capture_for_items(func if chunksize == 1 else partial(_each, func), [iterable])
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
-        results = IMapIterator(executor._settings.refusals.verify)
+        results = IMapIterator()
+        results._verify = executor._settings.refusals.verify
         feeder = _Feeder(
             lambda item, future: executor._add(current(), (item,), {}, future), items, results, ordered=ordered
         )
