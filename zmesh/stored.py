@@ -257,7 +257,7 @@ def load_cell(cell: bytes | memoryview) -> Any:
     if not _HAS_CODE.search(cell):
         with contextlib.suppress(AttributeError, ModuleNotFoundError):  # it names code of zmesh that has moved
             return foreign_classes.cloud_loads(cell)
-    return _CellUnpickler(io.BytesIO(cell)).load()
+    return _Unpickler(io.BytesIO(cell)).load()
 
 
 def unpack(content: memoryview) -> Any:
@@ -292,29 +292,8 @@ class _ThawingUnpickler(_Unpickler, serialization._Thawing):
     pass
 
 
-class _CellUnpickler(_Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        """Check bytecode, with or without a version marker."""
-        if name == "_builtin_type" and module.startswith("cloudpickle."):
-            return lambda kind: _unmarked_cell_code if kind == "CodeType" else getattr(types, kind)
-        return _cell_code if (module, name) == (__name__, "code") else super().find_class(module, name)
-
-
-def _cell_code(python: str, marshalled: bytes) -> types.CodeType:
-    if python != _PYTHON:
-        raise _foreign_cell(f"Python {python}")
-    return code(python, marshalled)
-
-
-def _unmarked_cell_code(*fields: Any) -> types.CodeType:
-    """Rebuild bytecode that 0.5.0 has stored in a cell. The arguments are those of CodeType."""
-    if not _is_of_this_python(fields[6]):
-        raise _foreign_cell("another Python")
-    return types.CodeType(*fields)
-
-
 def _is_of_this_python(instructions: bytes) -> bool:
-    """Each minor version of Python numbers the instructions anew, so foreign code does not decode as a function."""
+    """Opcodes differ between minor versions of Python, so foreign code does not decode as a function."""
     import dis
 
     names, at = [], 0
@@ -326,15 +305,8 @@ def _is_of_this_python(instructions: bytes) -> bool:
     return "RESUME" in names and names[-1].startswith(("RETURN_VALUE", "RERAISE", "RAISE_VARARGS", "JUMP"))
 
 
-def _foreign_cell(python: str) -> ConfigError:
-    return ConfigError(
-        f"an object column contains a function or class that {python} compiled, which Python {_PYTHON} cannot run: "
-        "load the table with that Python, and save the column again as plain values, such as dicts"
-    )
-
-
 def _code_without_version(*fields: Any) -> types.CodeType:
-    """Rebuild the bytecode of format 1, which may be that of any Python. The arguments are those of CodeType."""
+    """Rebuild the bytecode of format 1 or of a cell of 0.5.0, which may be that of any Python, from its fields."""
     if _is_of_this_python(fields[6]):
         return types.CodeType(*fields)
     name, free_variables = fields[12], fields[16]

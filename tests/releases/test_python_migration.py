@@ -19,18 +19,18 @@ from zmesh.exceptions import ConfigError
 
 pytestmark = pytest.mark.slow
 MIGRATION = ROOT / "docs/operations/migrate_python"
-PACKAGES = ["pyzmq", "msgpack", "cloudpickle", "numpy<2", "lz4", "click", "joblib"]
+PACKAGES = ["pyzmq", "msgpack", "cloudpickle", "numpy", "lz4", "click", "joblib", "pyarrow", "polars", "fsspec"]
 
 
 @pytest.fixture(scope="module")
 def old_python(tmp_path_factory):
-    """An environment with the last release, and the Python of Debian 12."""
-    if (python := shutil.which("python3.11", path=os.defpath)) is None:
+    """An environment with the last release, and the Python of Debian 12 or that in `OLD_PYTHON`."""
+    if (python := os.environ.get("OLD_PYTHON") or shutil.which("python3.11", path=os.defpath)) is None:
         pytest.skip("needs Python 3.11")
     top = tmp_path_factory.mktemp("old")
     subprocess.run([python, "-m", "venv", "--without-pip", top], check=True)
     subprocess.run([sys.executable, "-m", "uv", "pip", "install", "-qp", top, *PACKAGES], check=True)
-    extract_release(LAST_RELEASE, top / "lib/python3.11/site-packages")
+    extract_release(LAST_RELEASE, next(top.glob("lib/python3.*/site-packages")))
     return top / "bin/python"
 
 
@@ -153,8 +153,19 @@ def test_a_cell_with_the_bytecode_of_another_python_is_refused(old_python, tmp_p
     code = "import cloudpickle, difflib, inspect; cloudpickle.register_pickle_by_value(difflib); "
     code += "[print(cloudpickle.dumps(f.__code__).hex()) for f in vars(difflib).values() if inspect.isfunction(f)]"
     for line in run(tmp_path, old_python, "-c", code).stdout.split():
-        with pytest.raises(ConfigError, match="another Python compiled"):
+        with pytest.raises(ConfigError, match=r"from another Python.*migrate_python"):
             stored.load_cell(bytes.fromhex(line))
+
+
+def test_generated_methods_and_object_columns_are_converted(old_python, tmp_path):
+    program = shutil.copy(Path(__file__).with_name("python_classes.py"), tmp_path)
+    before = run(tmp_path, old_python, program, "write").stdout
+    assert "migrate_python" in run(tmp_path, sys.executable, program, "show", status=1).stderr
+    migrate(tmp_path, old_python, "memo", program, "show")
+    count = len(contents(tmp_path / "store"))
+    assert f"carried over {count} of {count}" in migrate(tmp_path, old_python, "files", "store")
+    assert run(tmp_path, sys.executable, program, "show").stdout == before
+    assert "carried over 0 of 0" in migrate(tmp_path, old_python, "files", "store")
 
 
 def test_stores_and_studies_are_converted_only_with_their_source(old_python, program, tmp_path):

@@ -67,9 +67,10 @@ def _convert_on_load(old_python: str, sources: list[str]) -> None:
 
     from zmesh import stored
 
-    def initialize(unpickler: Any, file: io.BytesIO, **options: Any) -> None:
-        converted = Migration(old_python, sources).stream(file.getvalue())
-        pickle.Unpickler.__init__(unpickler, io.BytesIO(converted), **options)
+    def initialize(unpickler: Any, file: io.BytesIO, buffers: Any = None) -> None:
+        buffers = [*(buffers or ())]
+        converted = Migration(old_python, sources).stream(file.getvalue(), [*map(memoryview, buffers)])
+        pickle.Unpickler.__init__(unpickler, io.BytesIO(converted), buffers=buffers)
 
     stored._Unpickler.__init__ = initialize
 
