@@ -44,7 +44,7 @@ def total():
 
 def own_query():
     try:
-        polars.DataFrame({"id": range(20_000)}).group_by("id").len()
+        polars.Series(range(200_000)).sort(descending=True)
     except RuntimeError as error:
         print("ZMESH_DATA_ON_MESH" in str(error))
 

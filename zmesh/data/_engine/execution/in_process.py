@@ -29,6 +29,7 @@ from zmesh.data.context import DataContext, RandomSeedConfig
 from zmesh.runtime_context import get_runtime_context
 
 MEMORY_BYTES_MAX = 32 << 20  # the limit on the input and on the output of each chain
+_POLARS_THREAD = "polars-0"
 
 _importing_pid = os.getpid()
 
@@ -107,11 +108,12 @@ def guard_forks() -> None:
     def note_threads() -> None:
         threads[:] = _system.thread_names()
 
-    os.register_at_fork(before=note_threads, after_in_child=lambda: _disable_polars(threads))
+    if _POLARS_THREAD not in _system.thread_names():  # otherwise the program has used polars itself
+        os.register_at_fork(before=note_threads, after_in_child=lambda: _disable_polars(threads))
 
 
 def _disable_polars(threads_of_parent: list[str]) -> None:
-    if "polars-0" not in threads_of_parent:
+    if _POLARS_THREAD not in threads_of_parent:
         return
 
     def refuse(*_: Any, **__: Any) -> NoReturn:
@@ -120,8 +122,8 @@ def _disable_polars(threads_of_parent: list[str]) -> None:
             'ZMESH_DATA_ON_MESH=1, or use the start method "spawn" or "forkserver"'
         )
 
-    for name in "collect", "_collect_eager":  # the methods of a DataFrame use the latter
-        setattr(sys.modules["polars"].LazyFrame, name, refuse)
+    for cls, native in ("LazyFrame", "_ldf"), ("DataFrame", "_df"), ("Series", "_s"):  # every method uses that
+        setattr(getattr(sys.modules["polars"], cls), native, property(refuse, refuse))
 
 
 def run_pieces(
