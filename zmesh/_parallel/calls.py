@@ -1,8 +1,10 @@
 """What an engine and its workers have in common: the settings of a pool, its calls, and reports about them."""
 
 import itertools
+import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import process as standard
+from multiprocessing import process
 from typing import Any, NamedTuple, Protocol
 
 from zmesh._core.pools import workers
@@ -12,6 +14,13 @@ from zmesh._parallel.chunks import AnyFuture
 from zmesh._parallel.refusals import Refusals
 
 worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
+
+
+def become_worker(number: int, parent_pid: int) -> None:
+    """Make `multiprocessing` describe this process as a pool's worker. The parent's sentinel never becomes ready."""
+    process.current_process().name = f"PoolWorker-{number}"
+    process.current_process()._identity = (number,)  # scripts choose a GPU or a seed by it
+    vars(process)["_parent_process"] = vars(process)["_ParentProcess"]("MainProcess", parent_pid, os.pipe()[0])
 
 
 class Settings:

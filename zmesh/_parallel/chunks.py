@@ -8,6 +8,8 @@ from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any
 
+from zmesh._parallel.refusals import Refusals
+
 
 class ItemFuture[R]:
     """A minimal future for a call that the program never sees, which takes a tenth of the time of a real one.
@@ -71,7 +73,8 @@ class ItemFuture[R]:
 class Completions:
     """Lets one thread wait for the `ItemFuture`s of a map, in any order."""
 
-    def __init__(self) -> None:
+    def __init__(self, refusals: Refusals) -> None:
+        self.refusals = refusals
         self._signals: SimpleQueue[None] = SimpleQueue()
 
     def signal(self, _: object) -> None:
@@ -82,6 +85,7 @@ class Completions:
     def wait_for(self, future: ItemFuture[Any], deadline: float | None) -> None:
         """Wait until a future is done. Raise TimeoutError at the deadline."""
         while not future.is_done:
+            self.refusals.check_wait(deadline)
             try:
                 self._signals.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
             except Empty:
@@ -115,16 +119,11 @@ def iter_results[R](
     following: "Iterator[AnyFuture[R]]",
     deadline: float | None,
     completions: Completions,
-    verify: Callable[[], None],
 ) -> Iterator[R]:
-    """Yield results in order, submitting one call from `following` after each. Cancel the remainder on exit.
-
-    Args:
-        verify: Called before each result; see `Refusals.verify`.
-    """
+    """Yield results in order, submitting one call from `following` after each. Cancel the remainder on exit."""
     try:
         while waiting:
-            verify()
+            completions.refusals.verify()
             yield _result(waiting.popleft(), deadline, completions)  # keeps no reference to the result
             waiting.extend(islice(following, 1))
     finally:

@@ -10,6 +10,7 @@ import random
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
+from threading import get_ident
 from time import monotonic, sleep
 
 from zmesh._base.tracebacks import AwaitedThread
@@ -133,6 +134,7 @@ class Engine:
 
     def _run(self) -> None:
         """Send calls and resolve their futures, until there are none."""
+        self._settings.refusals.threads.add(get_ident())
         try:
             if (previous := self._previous) is not None:
                 while previous._is_running and (previous.dispatcher.queue or not previous.dispatcher.has_room):
@@ -143,6 +145,8 @@ class Engine:
                 self._apply(self.workers.wait(deadline))
         except BaseException as error:  # a callback has raised SystemExit, for example
             self._abandon(error)
+        finally:
+            self._settings.refusals.threads.discard(get_ident())
 
     def _dispatch(self) -> float | None:
         """Send and withdraw calls. Return until when to wait, or None if the thread has finished."""

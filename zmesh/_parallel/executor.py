@@ -20,7 +20,6 @@ from typing import Any
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Captured
 from zmesh._parallel.calls import Call, Settings
-from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.chunks import AnyFuture, Completions, ItemFuture, call_each, chunks_of, flatten, iter_results
 from zmesh._parallel.engines import Engines
 from zmesh._parallel.refusals import Future
@@ -84,7 +83,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             max_workers, mp_context, initializer, tuple(initargs), max_tasks_per_child, options or {}
         )
         self._engines = Engines(self._settings)
-        self._last_map: tuple[Captured | None, ChunkSizer] = None, ChunkSizer()
 
     @property
     def _max_workers(self) -> int:  # libraries read this name
@@ -121,13 +119,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     def _add(self, function: Captured, args: tuple[Any, ...], kwargs: dict[str, Any], future: "AnyFuture[Any]") -> None:
         self._engines.add([Call(*function.for_arguments(args, kwargs), future)])
 
-    def _sizer_for(self, function: Captured) -> ChunkSizer:
-        """Return the sizer of the previous map if that had the same function."""
-        previous, sizer = self._last_map
-        self._last_map = _, sizer = function, sizer if function is previous else ChunkSizer()
-        sizer.begin_map(self._max_workers)
-        return sizer
-
     def map[R](
         self,
         fn: Callable[..., R],
@@ -156,18 +147,16 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         if buffersize is not None:
             buffersize = as_integer("buffersize", buffersize, 1, INT32_MAX)
         deadline = None if timeout is None else monotonic() + timeout
-        items, completions, verify = zip(*iterables, strict=False), Completions(), self._settings.refusals.verify
+        items, completions = zip(*iterables, strict=False), Completions(self._settings.refusals)
         if chunksize == 1:
             submitted = self._submit_each(fn, items, iterables, completions)
-            return iter_results(deque(islice(submitted, buffersize)), submitted, deadline, completions, verify)
+            return iter_results(deque(islice(submitted, buffersize)), submitted, deadline, completions)
         each: Callable[..., list[R]] = partial(call_each, fn)
         submitted_chunks = self._submit_each(
             each, zip(chunks_of(items, chunksize), strict=True), iterables, completions
         )
-        results = iter_results(
-            deque(islice(submitted_chunks, buffersize)), submitted_chunks, deadline, completions, verify
-        )
-        return flatten(results)
+        first = deque(islice(submitted_chunks, buffersize))
+        return flatten(iter_results(first, submitted_chunks, deadline, completions))
 
     def _submit_each[R](
         self,
@@ -192,7 +181,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             wait: Block until then. Workers first wait for their non-daemon threads, and run their exit handlers.
             cancel_futures: Cancel the calls that have not started.
         """
-        self._last_map = None, ChunkSizer()
         self._engines.close(cancel_futures=cancel_futures)
         if wait:
             self._engines.join()
@@ -213,7 +201,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
         Running calls raise BrokenProcessPool, and all others are cancelled.
         """
-        self._last_map = None, ChunkSizer()
         self._engines.kill()
 
     terminate_workers = kill_workers

@@ -4,7 +4,6 @@
 public methods, and do not call their `__init__`.
 """
 
-import contextlib
 import logging
 import queue
 import threading
@@ -13,14 +12,14 @@ from functools import cached_property, partial
 from multiprocessing import TimeoutError as PoolTimeoutError
 from multiprocessing import pool as standard
 from time import monotonic
-from types import FunctionType
 from typing import Any, cast
 
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.chunks import Completions, ItemFuture, call_each, chunks_of
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.latch import Latch
-from zmesh._parallel.slices import SlicedMap, sliced
+from zmesh._parallel.refusals import Refusals
+from zmesh._parallel.slices import LastMap, SlicedMap
 from zmesh._parallel.stub import SentAsStub
 from zmesh._runtime.program import ray_mode
 
@@ -31,35 +30,30 @@ class AsyncResult(standard.AsyncResult[Any]):
     """The result of an asynchronous Pool call. Thread-safe.
 
     Args:
-        futures: The futures of the call's chunks, which have not been submitted yet.
+        count: The number of the call's chunks.
         joined: Combines the results of the chunks into the final result.
         callback: Called with the result before `get` returns it.
         error_callback: Called with the exception before `get` raises it.
-        calling_back: Held during a callback. The standard library calls those of a pool one at a time.
-        verify: Called before `get` returns; see `Refusals.verify`.
     """
 
     def __init__(
         self,
-        futures: list[ItemFuture[Any]],
+        pool: "Pool",
+        count: int,
         joined: Callable[[list[Any]], Any],
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
-        calling_back: "threading.RLock | None" = None,
-        verify: Callable[[], object] = tuple,
     ) -> None:
-        self._joined, self._calling_back, self._verify = joined, calling_back or threading.RLock(), verify
+        self._joined, self._calling_back, self._refusals = joined, pool._calling_back, pool._refusals
         self._callbacks = callback, error_callback
-        self._futures = futures
-        self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
+        self._futures: list[ItemFuture[Any]] = [ItemFuture(self._on_part_done) for _ in range(count)]
+        self._number_left, self._chunksize = count, 1  # progress bars read these names
         self._lock = threading.Lock()
         self._done = Latch()
         self._value: Any = None
         self._error: BaseException | None = None
-        if not futures:
+        if not count:
             self._finish()
-        for future in futures:
-            future.on_done.append(self._on_part_done)
 
     def _on_part_done(self, _: object) -> None:
         with self._lock:
@@ -81,8 +75,7 @@ class AsyncResult(standard.AsyncResult[Any]):
                 return
             self._error = error = cast("BaseException", failed.error)
             if error_callback is not None:
-                with contextlib.suppress(type(error)):
-                    raise error  # so it counts as seen by the program; see refusals.py
+                self._refusals.mark_seen(error)
                 with self._calling_back:
                     error_callback(error)
         except Exception:
@@ -96,16 +89,19 @@ class AsyncResult(standard.AsyncResult[Any]):
         Raises:
             multiprocessing.TimeoutError: The result was not ready within `timeout` seconds.
         """
-        if not self._done.wait(timeout):
+        self.wait(timeout)
+        if not self._done.is_set():
             raise PoolTimeoutError
         if self._error is not None:
             raise self._error
-        self._verify()
+        self._refusals.verify()
         return self._value
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait for the result, for up to `timeout` seconds."""
-        self._done.wait(timeout)
+        if not self._done.is_set():
+            self._refusals.check_wait(timeout)
+            self._done.wait(timeout)
 
     def ready(self) -> bool:
         """Return whether the call has finished."""
@@ -125,12 +121,11 @@ class AsyncResult(standard.AsyncResult[Any]):
 class IMapIterator:
     """An iterator over the results of `imap` or `imap_unordered`."""
 
-    def __init__(self) -> None:
+    def __init__(self, pool: "Pool") -> None:
         # Futures in the order in which `next` returns their results, and None behind the last.
         self._futures: queue.SimpleQueue[ItemFuture[Any] | None] = queue.SimpleQueue()
         self._head: ItemFuture[Any] | None = None  # it was not ready at a timeout
-        self._completions = Completions()
-        self._verify: Callable[[], object] = tuple  # set by the pool
+        self._completions = Completions(pool._refusals)
         self._reading = threading.Lock()
 
     def __iter__(self) -> "IMapIterator":
@@ -146,6 +141,8 @@ class IMapIterator:
         with self._reading:
             try:
                 if self._head is None:
+                    if self._futures.empty():
+                        self._completions.refusals.check_wait(timeout)
                     self._head = self._futures.get(timeout=timeout)
                 if self._head is None:
                     self._futures.put(None)
@@ -154,7 +151,7 @@ class IMapIterator:
             except queue.Empty, TimeoutError:
                 raise PoolTimeoutError from None
             future, self._head = self._head, None
-        self._verify()
+        self._completions.refusals.verify()
         try:
             return future.outcome()
         except StopIteration as error:  # it would end the caller's loop, and drop the remaining results
@@ -263,8 +260,9 @@ class Pool(SentAsStub, standard.Pool):
         self._executor._settings.awaits_workers = False  # the standard library terminates a Pool at exit
         self._executor._engines.inherit_now()
         self._feeders: list[_Feeder] = []
-        self._last_sliced: tuple[Any, bool, Any] = None, False, None
-        self._calling_back = threading.RLock()
+        self._last_map = LastMap()
+        self._refusals: Refusals = self._executor._settings.refusals
+        self._calling_back = threading.RLock()  # the standard library runs a pool's callbacks one at a time
         self._state = standard.RUN
 
     # Libraries find the number of workers under these names. A program may assign them, and a subclass replace them.
@@ -313,7 +311,7 @@ class Pool(SentAsStub, standard.Pool):
             from zmesh._api import functions as api
 
             args, kwds = api.get(api.put((tuple(args), kwds)))
-        result, executor = self._result_of(1, _only, callback, error_callback), self._executor
+        result, executor = AsyncResult(self, 1, _only, callback, error_callback), self._executor
         executor._add(executor._engines.capture(func), tuple(args), dict(kwds or {}), result._futures[0])
         return result
 
@@ -362,22 +360,24 @@ class Pool(SentAsStub, standard.Pool):
         is_star: bool,
     ) -> AsyncResult:
         self._check_running()
+        chunksize = as_integer("chunksize", chunksize or 0, 0, INT32_MAX)
         # Chunks are immutable, so that a call may wait for the host that has its arguments. Ranges stay small.
         items: Any = iterable if type(iterable) is range else tuple(iterable)
         executor, engines = self._executor, self._executor._engines
         may_slice = not chunksize and executor._max_tasks_per_child is None  # that limit counts chunks
         may_slice = may_slice and len(items) > engines.max_workers
-        captured = engines.capture(self._sliced(func, is_star=is_star)) if may_slice else None
+        captured = engines.capture(self._last_map.sliced(func, is_star=is_star)) if may_slice else None
         workers = engines.workers_expected()
         size = chunksize or -(-len(items) // (4 * workers)) or 1
         sliced_map = None
         if captured is not None and not captured.has_members_in(items):  # each chunk needs its own copy of those
             plain, _, _ = captured.for_arguments((), {})  # which maps can share
-            sliced_map = SlicedMap(plain, executor._sizer_for(plain), engines.of(plain).requeue)
-            if sliced_map.sizer.is_instant(len(items)):
+            sizer = self._last_map.sizer_for(plain, engines.max_workers)
+            sliced_map = SlicedMap(plain, sizer, engines.of(plain).requeue)
+            if sizer.is_instant(len(items)):
                 size = -(-len(items) // workers)
         chunks = [items[start : start + size] for start in range(0, len(items), size)]
-        result = self._result_of(len(chunks), _chained, callback, error_callback)
+        result = AsyncResult(self, len(chunks), _chained, callback, error_callback)
         result._chunksize, parts = size, zip(chunks, result._futures, strict=True)
         if sliced_map is not None:
             engines.add([sliced_map.add(chunk, future) for chunk, future in parts])
@@ -386,19 +386,6 @@ class Pool(SentAsStub, standard.Pool):
         for chunk, future in parts:
             executor._add(captured, (chunk,), {}, future)
         return result
-
-    def _sliced(self, func: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
-        """Return the same wrapper as for the previous map if possible, which need not be pickled again."""
-        previous, was_star, wrapper = self._last_sliced
-        if func is not previous or is_star != was_star:
-            wrapper = sliced(func, is_star=is_star)
-            self._last_sliced = (func, is_star, wrapper) if type(func) is FunctionType else (None, False, None)
-        return wrapper  # type: ignore[no-any-return]
-
-    def _result_of(self, count: int, joined: Any, callback: Any, error_callback: Any) -> AsyncResult:
-        verify = self._executor._settings.refusals.verify
-        futures: list[ItemFuture[Any]] = [ItemFuture() for _ in range(count)]
-        return AsyncResult(futures, joined, callback, error_callback, self._calling_back, verify)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
         """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
@@ -416,8 +403,7 @@ class Pool(SentAsStub, standard.Pool):
         executor = self._executor
         current = executor._engines.capture_for_items(func if chunksize == 1 else partial(_each, func), [iterable])
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
-        results = IMapIterator()
-        results._verify = executor._settings.refusals.verify
+        results = IMapIterator(self)
         feeder = _Feeder(
             lambda item, future: executor._add(current(), (item,), {}, future), items, results, ordered=ordered
         )
@@ -429,11 +415,11 @@ class Pool(SentAsStub, standard.Pool):
     def close(self) -> None:
         """Stop accepting calls."""
         if self._state == standard.RUN:
-            self._state = standard.CLOSE
+            self._state, self._last_map = standard.CLOSE, LastMap()
 
     def terminate(self) -> None:
         """Kill the workers immediately, along with their running calls, and cancel all other calls."""
-        self._state = standard.TERMINATE
+        self._state, self._last_map = standard.TERMINATE, LastMap()
         for feeder in self._feeders:
             feeder.stopped = True
         self._executor.kill_workers()
@@ -448,13 +434,13 @@ class Pool(SentAsStub, standard.Pool):
         for feeder in self._feeders:
             feeder.thread.join()
         self._executor.shutdown()
-        self._executor._settings.refusals.check()
+        self._refusals.check()
 
     def __exit__(self, *exc: object) -> None:
         """Call `terminate`, and then raise as `join` does."""
         self.terminate()
         if not any(exc[:1]):
-            self._executor._settings.refusals.check()
+            self._refusals.check()
 
 
 def _only(results: list[Any]) -> Any:

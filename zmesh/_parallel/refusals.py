@@ -1,8 +1,9 @@
-"""Keeps a pool from ending in silence if the mesh could not run its calls, and the program never fetched a result."""
+"""The errors that only zmesh's pools have, and the checks that raise them when a program reads a result or ends."""
 
 import contextlib
 from collections.abc import Callable
 from concurrent import futures
+from threading import get_ident
 from types import TracebackType
 from typing import Any
 
@@ -26,6 +27,15 @@ class Refusals:
     def __init__(self) -> None:
         self._errors: dict[int, tuple[BaseException, TracebackType | None]] = {}  # by `id`
         self.compare_postponed: Callable[[bool], None] | None = None  # of forked workers; True for the last time
+        self.threads: set[int] = set()  # those that are sending the pool's calls and running its callbacks
+
+    def check_wait(self, timeout: float | None) -> None:
+        """Before waiting for a call that has not finished, raise RuntimeError if that would never end."""
+        if timeout is None and get_ident() in self.threads:
+            raise RuntimeError(
+                "a callback cannot wait for a call of its own pool, because the same thread sends the calls: give "
+                "that call a callback too, or wait in another thread"
+            )
 
     def verify(self, *, is_last: bool = False) -> None:
         """Before a result is read, raise SerializationError if it may come from an old value of a large variable."""
@@ -71,11 +81,15 @@ class Future(futures.Future[Any]):
         """Return the call's result, or raise its error."""
         try:
             self.refusals.verify()
+            if not self.done():
+                self.refusals.check_wait(timeout)
             return super().result(timeout)
         finally:
             del self  # the traceback of the error has this frame
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the call's error, which then counts as seen."""
+        if not self.done():
+            self.refusals.check_wait(timeout)
         self.refusals.mark_seen(error := super().exception(timeout))
         return error

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError
 from time import perf_counter
+from types import FunctionType
 from typing import Any
 
 from zmesh._parallel.callables import Captured, keep_for_series
@@ -31,16 +32,36 @@ def run_slice(function: Any, is_star: bool, series: bytes, limit_s: float, items
     return perf_counter() - started, results
 
 
-def sliced(function: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
-    """Return the callable for the slices of a map."""
-    return keep_for_series(functools.partial(run_slice, function, is_star))
+class LastMap:
+    """What a pool's next map reuses if it has the same function."""
+
+    def __init__(self) -> None:
+        self._wrapped: tuple[Any, bool, Any] = None, False, None
+        self._sized: tuple[Captured | None, ChunkSizer] = None, ChunkSizer()
+
+    def sliced(self, function: Callable[..., Any], *, is_star: bool) -> Any:
+        """Return the callable for the slices of a map. The previous one need not be pickled again."""
+        previous, was_star, wrapper = self._wrapped
+        if function is not previous or is_star != was_star:
+            wrapper = keep_for_series(functools.partial(run_slice, function, is_star))
+            self._wrapped = (function, is_star, wrapper) if type(function) is FunctionType else (None, False, None)
+        return wrapper
+
+    def sizer_for(self, function: Captured, workers: int) -> ChunkSizer:
+        """Return the sizer for a map. The previous one knows how long the items take."""
+        previous, sizer = self._sized
+        if function is not previous:
+            sizer = ChunkSizer()
+            self._sized = function, sizer
+        sizer.begin_map(workers)
+        return sizer
 
 
 class SlicedMap:
     """One call of `Pool.map`. Thread-safe.
 
     Args:
-        function: The captured result of `sliced`.
+        function: The captured result of `LastMap.sliced`.
         requeue: Puts a call at the front of the Executor's queue.
     """
 

@@ -477,3 +477,63 @@ def test_pools_leave_no_descriptor_or_process_and_survive_the_loss_of_their_temp
             call = executor.submit(lambda: os.kill(os.getppid(), signal.SIGKILL) or time.sleep(600))
             assert isinstance(call.exception(), BrokenProcessPool)
     """)
+
+
+def test_a_default_timeout_of_sockets_does_not_reach_the_pool(run):
+    run("""
+        import multiprocessing, socket
+        socket.setdefaulttimeout(0.05)
+        with Executor(2) as executor:
+            assert list(executor.map(time.sleep, [0, 0.2, 0, 0])) == [None] * 4
+            time.sleep(0.2)
+            assert executor.submit(socket.getdefaulttimeout).result() == 0.05
+            assert executor.submit(lambda: multiprocessing.parent_process().pid).result() == os.getpid()
+    """)
+
+
+def test_terminate_ends_idle_workers_with_endless_threads(run):
+    run("""
+        import threading
+        from zmesh._parallel.forked import workers
+        workers.END_S = 0.1
+        pool = Pool(2, lambda: threading.Thread(target=threading.Event().wait).start())
+        pid = pool.apply(os.getpid)
+        pool.terminate()
+        pool.join()
+        assert isinstance(raised(os.kill, pid, 0), ProcessLookupError)
+    """)
+
+
+def test_writes_to_a_later_view_of_a_memory_map_reach_its_file(run):
+    script = """
+        import numpy
+        def fill(index):
+            out[index] = 1
+        with Pool(2) as pool:
+            pool.map(abs, range(4))
+            out = numpy.asarray(numpy.memmap("out", "f8", "w+", shape=4))
+            pool.map(fill, range(4))
+            assert isinstance(raised(pool.map, abs, [1], -1), ValueError)
+        assert numpy.fromfile("out").tolist() == [1] * 4
+    """
+    run(script, forks=False)
+
+
+@pytest.mark.parametrize("forks", [True, False])
+def test_a_callback_that_waits_for_its_own_pool_raises(run, forks):
+    script = f"""
+        import queue, zmesh
+        {forks} or zmesh.init(num_cpus=2)
+        errors = queue.SimpleQueue()
+        def waiting(*waits):
+            return lambda _: errors.put([str(raised(wait)) for wait in waits])
+        with Pool(2) as pool, Executor(2) as executor:
+            pool.apply_async(abs, [1], callback=waiting(lambda: pool.map(abs, [1]), lambda: next(pool.imap(abs, [1]))))
+            call = executor.submit(wait_for, "go")
+            call.add_done_callback(waiting(lambda: executor.submit(abs, 1).result(), lambda: [*executor.map(abs, [1])]))
+            touch("go")
+            assert all("cannot wait for a call of its own pool" in text for text in errors.get() + errors.get())
+            pool.apply_async(abs, [1], callback=lambda _: errors.put(executor.submit(abs, -3).result()))
+            assert errors.get() == 3
+    """
+    run(script, forks=forks)

@@ -13,6 +13,7 @@ from zmesh._api import functions as api
 from zmesh._api.internal import node_info
 from zmesh._base.own_work import own_work
 from zmesh._parallel.callables import Pickled, Rest, Restorer
+from zmesh._parallel.calls import become_worker
 from zmesh._parallel.memmaps import check_write
 from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -45,11 +46,7 @@ class Inherited(NamedTuple):
 
     def install(self) -> Callable[[], contextlib.AbstractContextManager[None]]:
         """Apply the state to this process. Return the context in which to unpickle the program's code."""
-        process.current_process().name = f"PoolWorker-{self.number}"
-        process.current_process()._identity = (self.number,)  # scripts choose a GPU or a seed by it
-        # The parent is the node, since the program may be on another host. Its sentinel never becomes ready.
-        parent = vars(process)["_ParentProcess"]("MainProcess", os.getppid(), os.pipe()[0])
-        vars(process)["_parent_process"] = parent
+        become_worker(self.number, os.getppid())  # that is the node, since the program may be on another host
         if not self.is_forked:
             from zmesh._runtime.worker import exit_handlers
 

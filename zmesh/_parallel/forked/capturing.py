@@ -82,7 +82,7 @@ class ForkCapturer(Capturer):
                 return self._with_rest(function, self._code_with(INHERITED), None, rest, pickler.instances)
             needs = self.needs(pickler.definitions, [(None, key) for key in pickler.functions])
             if needs.has_new_classes:
-                raise Unsupported("actors copy classes more faithfully")
+                raise Unsupported("a class was defined after the fork")
             captured = self._with_rest(function, self._code_with(needs.update), None, rest, pickler.instances)
             self._plain = (function, needs, captured) if _is_constant(function) else None
             return captured

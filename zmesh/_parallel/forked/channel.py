@@ -29,7 +29,12 @@ descriptors_lock = threading.RLock()
 
 
 def private[File](file: File) -> File:
-    """Have a socket or file closed in the children that this process forks, and return it."""
+    """Have a socket or file closed in the children that this process forks, and return it.
+
+    A socket loses the program's default timeout.
+    """
+    if isinstance(file, socket.socket):
+        file.settimeout(None)
     _private.add(file)
     return file
 

@@ -175,12 +175,8 @@ class Pickler(pickle.Pickler):
         if cls is CachedFunction:
             self._note(value)
         elif cls is not object:
-            self.check_class(cls)
+            self._plain_classes.add(cls)
         return NotImplemented
-
-    def check_class(self, cls: type[Any]) -> None:
-        """Let the instances of a class be pickled as usual."""
-        self._plain_classes.add(cls)
 
     def _is_shared(self, number: int) -> bool:
         return number < self.shared.inherited or self.shared.is_worker

@@ -166,7 +166,7 @@ class _Server:
         signal.signal(signal.SIGTERM, lambda *_: _exit_with_descendants())
         _system.adopt_orphans(True)
         _system.die_with_parent(program, signal.SIGTERM)
-        self._blocked = blocked
+        self._program, self._blocked = program, blocked
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD, signal.SIGTERM})  # only workers get the others
         self._serve(wakeups)
         _exit_with_descendants()
@@ -222,8 +222,8 @@ class _Server:
             os.set_inheritable(fd, False)
         self._files.reopen_inputs()
         channel = socket.socket(fileno=socket_fd)
-        channel.settimeout(None)
-        ForkedWorker(self._shared, channel, Mailbox(mailbox_fd), self._files.outputs).run(number, self._settings)
+        worker = ForkedWorker(self._shared, channel, Mailbox(mailbox_fd), self._files.outputs)
+        worker.run(number, self._program, self._settings)
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):

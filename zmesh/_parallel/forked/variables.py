@@ -116,7 +116,7 @@ class _Variable:
         return [item for part in self.definitions for item in _state_of(self._shared, part)]
 
     def refresh(self) -> bool:
-        """Return whether the variable has changed, unless it is large and was compared only just.
+        """Return whether the variable has changed, unless it is large and has just been compared.
 
         Raises:
             SerializationError: It has changed in place, perhaps before earlier calls.
@@ -284,15 +284,20 @@ class Variables:
 
 class _UpdatePickler(Pickler):
     def reducer_override(self, value: Any) -> Any:
+        if _is_view_of_memmap(value):
+            raise TypeError("writes to a copy of a memory map would be lost")
         if type(value) is CachedFunction and id(value) in self.by_value:
             raise TypeError("a worker would not find a new cached function by its name")
         return super().reducer_override(value)
 
-    def check_class(self, cls: type[Any]) -> None:
-        numpy = sys.modules.get("numpy")
-        if numpy is not None and issubclass(cls, numpy.memmap):
-            raise TypeError("writes to a copy of a memory map would be lost")
-        super().check_class(cls)
+
+def _is_view_of_memmap(value: Any) -> bool:
+    numpy = sys.modules.get("numpy")
+    while numpy is not None and isinstance(value, numpy.ndarray):
+        if isinstance(value, numpy.memmap):
+            return True
+        value = value.base
+    return False
 
 
 class Heir:

@@ -10,11 +10,11 @@ import sys
 import threading
 import traceback
 from math import inf
-from multiprocessing import process, util
+from multiprocessing import util
 from typing import Any
 
 from zmesh._parallel.callables import Pickled, Restorer
-from zmesh._parallel.calls import Settings
+from zmesh._parallel.calls import Settings, become_worker
 from zmesh._parallel.forked import safety
 from zmesh._parallel.forked.channel import Mailbox, Record, message, private
 from zmesh._parallel.forked.pickling import Pickler, Shared
@@ -46,10 +46,9 @@ class ForkedWorker:
         self._load_error: BaseException | None = None  # the next batch tries again
         self._sending = threading.Lock()  # the call's threads may log
 
-    def run(self, number: int, settings: Settings) -> None:
+    def run(self, number: int, program: int, settings: Settings) -> None:
         """Serve calls until the program closes the channel, and then do what a process does at exit."""
-        process.current_process().name = f"PoolWorker-{number}"
-        process.current_process()._identity = (number,)  # scripts choose a GPU or a seed by it
+        become_worker(number, program)
         vars(util)["_run_after_forkers"]()
         generators.reseed()
         loggers.send = self._send_log_record

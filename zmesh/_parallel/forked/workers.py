@@ -30,7 +30,7 @@ from zmesh._parallel.forked.worker import BROKEN, CALL, CALLABLE, END, LOGGERS, 
 from zmesh._runtime.program import loggers
 from zmesh.exceptions import SerializationError, TaskError
 
-END_S = 5.0  # at the program's exit, how long the workers of a `Pool` get for their exit handlers
+END_S = 5.0  # how long idle workers get to exit when their pool is terminated, as a `Pool` is at the program's exit
 MANY_WORKERS = 64  # each takes three descriptors, so more of them need a higher limit than the usual 1,024
 
 _unfinished: "set[Processes]" = set()
@@ -65,6 +65,7 @@ class Processes:
         self.poll.register(forked.control, select.POLLIN)
         self._program, self._joining = os.getpid(), threading.Lock()
         self.is_closed = False
+        self.killed_at = math.inf  # when the processes that have not exited are killed
         for other in list(_unfinished):
             if other.is_closed:
                 other.join(0.0)
@@ -94,7 +95,7 @@ class Processes:
 
     def join(self, timeout: float = math.inf) -> None:
         """After `close`, pass on the workers' last log records until they have exited."""
-        deadline = monotonic() + timeout
+        deadline = min(monotonic() + timeout, self.killed_at)
         if self._program != os.getpid() or not self._joining.acquire(blocking=timeout > 0):
             return
         try:
@@ -105,6 +106,8 @@ class Processes:
                     elif self.template.read_exit() is None:
                         self.stop()
                         return
+            if self in _unfinished and monotonic() >= self.killed_at:
+                self.stop()
         finally:
             self._joining.release()
 
@@ -219,6 +222,7 @@ class ForkedWorkers:
     def kill(self) -> None:
         """See `Workers`."""
         self._is_killed = True
+        self._processes.killed_at = min(self._processes.killed_at, monotonic() + END_S)
         for process in list(self._started.values()):
             if process.unresolved:
                 self._processes.template.kill_worker(process.number)
