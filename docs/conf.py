@@ -1,7 +1,7 @@
 """Sphinx configuration. Build the site with `python -m sphinx -c docs . build/site`.
 
 The site uses the repository's Markdown pages, so their links must work in both places. docs/index.md sets their order,
-and the pages in docs/reference/api/ list the names whose docstrings are shown.
+and docs/reference/api.md lists the names whose docstrings are shown.
 """
 
 import re

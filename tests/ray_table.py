@@ -1,31 +1,17 @@
-"""Generates docs/reference/ray-api.md from the compatibility table. `python -m tests.test_docs` writes the page."""
+"""Generates most of docs/reference/ray-api.md from the compatibility table. `python -m tests.test_docs` runs it."""
 
 import itertools
+import pathlib
 import tomllib
+from collections import defaultdict
 from typing import NamedTuple
 
 from tests.cli_reference import table
 from zmesh.as_ray._check import TABLE
 from zmesh.as_ray._table import ADVICE, ATTRIBUTES, MODULES, NAMES
 
-INTRODUCTION = """\
-<!-- Generated from zmesh/as_ray/compatibility.toml by `python -m tests.test_docs`. Do not edit. -->
-
-# Ray API compatibility
-
-This appendix to the [migration guide](../start/coming-from-ray.md) lists each name or behavior of Ray.
-`ray.x` is `zmesh.x`, and Ray's exceptions are in `zmesh.exceptions`. A test checks the Python names, and the arguments
-and defaults shown, against zmesh's code. Another compares the decisions of Tune's schedulers and stoppers, and the
-distributions of its samplers, with those of Ray 2.61. See also the [ignored options](../reference/ignored-options.md).
-
-- **Same**: it works as in Ray, with the arguments and defaults shown. A note gives any limits or additions.
-- **Different**: the note says how.
-- **Absent**: the note says what to use instead.
-- **Extra**: only zmesh has it."""
-
-STAND_IN = """\
-[`zmesh as-ray`](../start/as-ray.md) also provides the private and legacy names that libraries import. They do only
-what those libraries need, and some do nothing. It adds or replaces these names:"""
+PAGE = pathlib.Path(__file__).resolve().parent.parent / "docs/reference/ray-api.md"
+MARKER = "<!-- The rest is generated from zmesh/as_ray/compatibility.toml by `python -m tests.test_docs`. -->"
 
 # {Ray's module or class: the names that the stand-in adds to it}
 ADDED = {
@@ -69,35 +55,47 @@ def advice(name):
 
 
 def describe(row):
-    parts = ["Same." if row.status == "same" else f"**{row.status.capitalize()}.**"]
-    if row.alias not in ("", row.name):
-        parts.append(f"An alias of `{row.alias}`.")
-    parts.append(row.note or (advice(row.name) if row.status == "absent" else ""))
-    if row.status == "absent" and any(f"{name}.".startswith(f"{row.name}.") for name in PROVIDED):
-        parts.append("See also [the stand-in](#names-under-zmesh-as-ray).")
-    return " ".join(filter(None, parts))
+    """Return how a name or behavior differs from Ray's, or "" if it does not."""
+    if row.status == "absent":
+        return f"**Absent.** {row.note or advice(row.name)}"
+    return " ".join(row.note.split())
+
+
+def label(row):
+    if row.topic:
+        return row.topic
+    is_provided = row.status == "absent" and any(f"{name}.".startswith(f"{row.name}.") for name in PROVIDED)
+    return f"`{row.name.partition('(')[0]}`" + ("†" if is_provided else "")
 
 
 def code(names):
     return ", ".join(f"`{name}`" for name in sorted(names))
 
 
-def merged(group):
-    """Return the lines of a table. Adjacent names with the same description share a line."""
-    return [
-        (topic or ", ".join(f"`{row.name}`" for row in alike), description)
-        for (topic, description), alike in itertools.groupby(group, lambda row: (row.topic, describe(row)))
-    ]
+def differences(group):
+    """Return the lines of a table. Names with the same description share a line."""
+    labels = defaultdict(list)
+    for row in group:
+        if description := describe(row):
+            labels[description].append(label(row))
+    return [(", ".join(names), description) for description, names in labels.items()]
+
+
+def aliases(group):
+    """Return a sentence with the exceptions that have another name in zmesh, or "" if there are none."""
+    pairs = [f"`{row.name}` (`{row.alias}`)" for row in group if row.alias not in ("", row.name)]
+    return f"These are aliases of the classes in parentheses: {', '.join(pairs)}." if pairs else ""
 
 
 def page():
-    blocks = [INTRODUCTION]
-    for section, group in itertools.groupby(rows(), lambda row: row.section):
-        blocks += [f"## {section}", table(("Ray", "In zmesh"), merged(group))]
-    blocks += [
-        "## Names under zmesh as-ray",
-        STAND_IN,
-        table(("Module or class", "Names"), [(f"`{owner}`", code(ADDED[owner])) for owner in sorted(ADDED)]),
+    """Return the page, whose part up to the marker is written by hand."""
+    blocks = [
+        PAGE.read_text().partition(MARKER)[0] + MARKER,
+        "\n".join(f"- `{owner}`: {code(ADDED[owner])}" for owner in sorted(ADDED)),
         f"These module paths give the corresponding names of zmesh: {code(MODULES)}.",
     ]
-    return "\n\n".join(blocks) + "\n"
+    for section, in_section in itertools.groupby(rows(), lambda row: row.section):
+        group = list(in_section)
+        if lines := differences(group):
+            blocks += [f"## {section}", aliases(group), table(("Ray", "In zmesh"), lines)]
+    return "\n\n".join(filter(None, blocks)) + "\n"

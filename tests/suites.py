@@ -41,7 +41,7 @@ LIBRARIES = {
     "memo": ("zmesh/_memo/", "zmesh/util/checkpoint.py", "docs/guides/caching.md", "tests/memo/"),
     "storage": ("tests/storage/",),
     "access": ("tests/access/",),
-    "as_ray": ("zmesh/as_ray/", "cli/as_ray.py", "cli/ray/", "docs/start/as-ray.md", "tests/as_ray/"),
+    "as_ray": ("zmesh/as_ray/", "cli/as_ray.py", "cli/ray/", "tests/as_ray/"),
     "dashboard": ("zmesh/_dashboard/", "tests/web/"),
     "shell": (
         "cli/map/",

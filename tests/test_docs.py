@@ -155,7 +155,7 @@ def test_the_glossary_defines_each_term_once() -> None:
     assert [term for term, count in counts.items() if count > 1] == []
 
 
-DESIGN_PAGES = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")]
+DESIGN_PAGES = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem != "architecture"]
 
 
 @pytest.mark.parametrize("layer", ["_core", "_runtime"])
@@ -168,10 +168,10 @@ def test_the_overview_lists_each_package_of_the_engine(layer: str) -> None:
 
 def test_the_overview_links_each_design_page() -> None:
     overview = (ROOT / "docs/internals/architecture.md").read_text()
-    navigation = (ROOT / "docs/internals/index.md").read_text().splitlines()
+    navigation = (ROOT / "docs/index.md").read_text().splitlines()
     for page in DESIGN_PAGES:
         assert f"({page.name})" in overview, page.name
-        assert page.stem in navigation, page.name
+        assert f"internals/{page.stem}" in navigation, page.name
 
 
 @pytest.mark.parametrize("page", [ROOT / "docs/internals/architecture.md", *DESIGN_PAGES], ids=lambda page: page.stem)

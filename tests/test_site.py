@@ -31,7 +31,7 @@ def public_names(module):
 
 def undocumented(site):
     """Return the public functions and classes that the reference lacks. Any alias of an object counts."""
-    html = "".join(page.read_text() for page in site.glob("docs/reference/api/*.html"))
+    html = (site / "docs/reference/api.html").read_text()
     entries = re.findall(r'<dl class="py (?:function|class|exception)">\s*<dt [^>]*id="([a-z_.]+)\.(\w+)"', html)
     documented = []
     for module, name in entries:

@@ -48,7 +48,7 @@ class RayProgram(Program):
 @click.version_option(VERSION, prog_name="ray")
 @ignored("set ZMESH_LOG", "--logging-level --logging-format")
 def ray() -> None:
-    """Not Ray: zmesh in its place. See docs/start/as-ray.md."""
+    """Not Ray: zmesh in its place. See docs/start/coming-from-ray.md."""
     as_ray.enable()  # the script may have replaced PYTHONPATH
 
 

@@ -52,16 +52,16 @@ class Option(NamedTuple):
 
 def documented():
     """Yield (name, object) for the API reference. RL has its own enumeration, in tests/rl/test_options.py."""
-    for page in sorted(ROOT.glob("docs/reference/api/*.md")):
-        for kind, path in re.findall(r"\.\. auto(module|class|function):: (\S+)", page.read_text()):
-            if path.startswith("zmesh.rl") or path.endswith(".keras"):  # CI has no Keras
-                continue
-            if path.startswith("zmesh.train.") and not has_defaults(path):  # importing a framework takes seconds
-                continue
-            parent, _, name = (path, "", "") if kind == "module" else path.rpartition(".")
-            module = importlib.import_module(parent or "zmesh")
-            own = [key for key, value in vars(module).items() if getattr(value, "__module__", "") == parent]
-            yield from ((key, getattr(module, key)) for key in ([name] if name else getattr(module, "__all__", own)))
+    page = (ROOT / "docs/reference/api.md").read_text()
+    for kind, path in re.findall(r"\.\. auto(module|class|function):: (\S+)", page):
+        if path.startswith("zmesh.rl") or path.endswith(".keras"):  # CI has no Keras
+            continue
+        if path.startswith("zmesh.train.") and not has_defaults(path):  # importing a framework takes seconds
+            continue
+        parent, _, name = (path, "", "") if kind == "module" else path.rpartition(".")
+        module = importlib.import_module(parent or "zmesh")
+        own = [key for key, value in vars(module).items() if getattr(value, "__module__", "") == parent]
+        yield from ((key, getattr(module, key)) for key in ([name] if name else getattr(module, "__all__", own)))
 
 
 def has_defaults(module):

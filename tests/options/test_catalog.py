@@ -16,10 +16,8 @@ from zmesh.serve import schema
 
 
 def documented(heading):
-    """Return the options in the first column of a table of docs/reference/ignored-options.md."""
-    section = (
-        (catalog.ROOT / "docs/reference/ignored-options.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
-    )
+    """Return the options in the first column of a table of docs/reference/ray-api.md."""
+    section = (catalog.ROOT / "docs/reference/ray-api.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
     cells = " ".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE))
     return {
         f"{owner}({name})" for owner, names in re.findall(r"`([\w.]+)\((.*?)\)`", cells) for name in names.split(", ")

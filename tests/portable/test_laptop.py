@@ -129,7 +129,7 @@ time.sleep(600)
             fork_server, node = psutil.Process(worker).parents()[:2]
             os.kill({"program": program.pid, "node": node.pid, "fork server": fork_server.pid}[victim], signal.SIGKILL)
             until(lambda: all(map(is_gone, (worker, fork_server.pid))))
-            if victim != "fork server" and not IS_GVISOR:  # see docs/start/platforms.md
+            if victim != "fork server" and not IS_GVISOR:  # see docs/start/install.md
                 until(lambda: is_gone(child))
             elif not is_gone(child):
                 psutil.Process(child).kill()
@@ -188,7 +188,7 @@ print(zmesh.get(zmesh.{call}))
 """
     child = int(subprocess.check_output([sys.executable, "-c", script], timeout=HANGS_S))
     try:
-        if not IS_GVISOR:  # see docs/start/platforms.md
+        if not IS_GVISOR:  # see docs/start/install.md
             until(lambda: is_gone(child), 10)
     finally:
         if not is_gone(child):

@@ -20,6 +20,7 @@ from unittest import mock
 import click
 
 import zmesh
+from tests import ray_table
 
 INTERNAL = re.compile(
     r"zmesh\.(core|runtime|wire|local|web|options|runs|memo|jobs|watch|lifecycle|data\.engine)\b|\._(?!_)"
@@ -224,7 +225,10 @@ def user_documentation(root):
         if page.parent.name != "internals" and page.stem not in INTERNAL_PAGES
     ]
     text = "\n".join(path.read_text() for path in [root / "README.md", *pages, *root.glob("docs/examples/*.py")])
-    return "\n".join(line for line in text.splitlines() if "| **Absent.**" not in line)
+    lines = [line for line in text.splitlines() if "| **Absent.**" not in line]
+    # The appendix on Ray leaves out the names that work as in Ray, but promises them too.
+    lines += [f"`{row.name}`" for row in ray_table.rows() if row.name and row.status != "absent"]
+    return "\n".join(lines)
 
 
 def is_submodule(parent, name):

@@ -1,4 +1,4 @@
-"""The dashboard: a small read-only web server that shows the state of a mesh. See docs/operations/dashboard.md.
+"""The dashboard: a small read-only web server that shows the state of a mesh. See docs/operations/monitoring.md.
 
 It is an ordinary client of the mesh. It sends queries only while a page is open, and stopping it affects nothing else.
 """

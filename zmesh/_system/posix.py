@@ -1,6 +1,6 @@
 """The portable implementation of `zmesh._system`, for macOS: POSIX, kqueue, and psutil for other processes.
 
-`linux.py` says what each name is for; the docstrings here say only what differs. docs/start/platforms.md lists the
+`linux.py` says what each name is for; the docstrings here say only what differs. docs/start/install.md lists the
 differences for users.
 
 The choices follow the manual pages of macOS, and these files below bsd/ in Apple's xnu-11417.101.15:

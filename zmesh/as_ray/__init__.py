@@ -1,4 +1,4 @@
-"""Makes `import ray` give zmesh, for programs and libraries that were written for Ray. See docs/start/as-ray.md."""
+"""Makes `import ray` give zmesh, for programs and libraries written for Ray. See docs/start/coming-from-ray.md."""
 
 import os
 import sys

@@ -13,4 +13,14 @@ docs/internals/scheduling.md gives an overview. These rules span several modules
 - Refs inside arguments count as inputs of a task. It may not read them, so they never attract later tasks to its host.
 - An actor is placed near its inputs only while that host has a CPU for each of the program's actors. Otherwise actors
   that reserve nothing would all gather on one host.
+
+To cancel a task that has left its queue, the owner sends Cancel to the worker, where a signal raises KeyboardInterrupt
+if that attempt is in user code. With `force`, the owner also sends Kill to the node, which kills the worker only if its
+black box names the attempt. Kill is repeated until the task has ended, because the worker may not have started it yet.
+A process that has only borrowed the ref sends CancelObject, which reaches the owner through its node.
+
+Placement estimates when a task would start on each host. An object is assumed to be at its producer, and on the hosts
+where a reader has recently finished. The owner knows only its own transfers. Bandwidth is what each node measures as it
+receives objects, and that of gigabit Ethernet until then. Run time is the function's lowest recent mean, but at least
+the time for which the task's home has started nothing.
 """

@@ -1,4 +1,4 @@
-"""The fence: which of the user's directories tasks must not mistake for a host's own. See docs/internals/fence.md."""
+"""The fence: which of the user's directories tasks must not mistake for a host's own. See docs/internals/share.md."""
 
 import contextlib
 import itertools

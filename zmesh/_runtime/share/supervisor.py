@@ -1,4 +1,4 @@
-"""The process that checks each path which a guarded worker and its subprocesses use. See docs/internals/fence.md."""
+"""The process that checks each path which a guarded worker and its subprocesses use. See docs/internals/share.md."""
 
 import contextlib
 import errno

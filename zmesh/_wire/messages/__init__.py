@@ -1,7 +1,7 @@
 """All messages that nodes and clients send to one another. zmesh/_wire/codec.py encodes them.
 
 Each subsystem has a module that declares the codes and field types of its messages. docs/internals/protocol.md
-describes the exchanges. A host has two kinds of links. Both are FIFO, and lossless while both ends are alive:
+shows some exchanges. A host has two kinds of links. Both are FIFO, and lossless while both ends are alive:
 
     client -> node    its DEALER to the node's ROUTER; the node replies on the same connection
     thief  -> victim  the worker's DEALER to the client's ROUTER; the victim replies on the same connection

@@ -1,4 +1,4 @@
-"""What workers tell and ask about a program's files; see docs/internals/files.md."""
+"""What workers tell and ask about a program's files; see docs/internals/share.md."""
 
 from zmesh._wire.schema import message
 
