@@ -64,8 +64,10 @@ def describe(row):
 def label(row):
     if row.topic:
         return row.topic
-    is_provided = row.status == "absent" and any(f"{name}.".startswith(f"{row.name}.") for name in PROVIDED)
-    return f"`{row.name.partition('(')[0]}`" + ("†" if is_provided else "")
+    if row.status != "absent":
+        return f"`{row.name.partition('(')[0]}`"
+    is_provided = any(f"{name}.".startswith(f"{row.name}.") for name in PROVIDED)
+    return f"`{row.name}`†" if is_provided else f"`{row.name}`"
 
 
 def code(names):

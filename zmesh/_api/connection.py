@@ -141,8 +141,7 @@ def init(
             `ZMESH_MEMO`.
         ray_semantics: Behave as Ray does where zmesh differs on purpose, in this program and its tasks: work that
             no node can run stays pending, tasks without `num_gpus` see all GPUs, and others that
-                docs/reference/ray-api.md
-            lists. Default: True under `zmesh as-ray`, otherwise False.
+            docs/reference/ray-api.md lists. Default: True under `zmesh as-ray`, otherwise False.
         share: Directories of this machine that tasks and actors on all hosts see live, at the same paths, in addition
             to the program's. Default: those in `ZMESH_SHARE`, separated by colons. See docs/guides/files.md.
         others: Settings of Ray that zmesh does not support. They are accepted only with values that have no effect.
