@@ -24,6 +24,7 @@ ADDED = {
     },
 }
 PROVIDED = {*MODULES, *(f"{owner}.{name}" for owner, names in ADDED.items() for name in names)}
+PROVIDED |= {f"ray.data.Dataset.{name}" for name in ADDED["ray.data.dataset.Dataset"]}  # its usual path
 
 
 class Row(NamedTuple):
