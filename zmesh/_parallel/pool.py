@@ -30,30 +30,35 @@ class AsyncResult(standard.AsyncResult[Any]):
     """The result of an asynchronous Pool call. Thread-safe.
 
     Args:
-        count: The number of the call's chunks.
+        futures: The futures of the call's chunks, which have not been submitted yet.
         joined: Combines the results of the chunks into the final result.
         callback: Called with the result before `get` returns it.
         error_callback: Called with the exception before `get` raises it.
+        calling_back, refusals: Those of the pool.
     """
 
     def __init__(
         self,
-        pool: "Pool",
-        count: int,
+        futures: list[ItemFuture[Any]],
         joined: Callable[[list[Any]], Any],
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
+        calling_back: "threading.RLock | None" = None,
+        refusals: Refusals | None = None,
     ) -> None:
-        self._joined, self._calling_back, self._refusals = joined, pool._calling_back, pool._refusals
+        self._joined, self._calling_back = joined, calling_back or threading.RLock()
+        self._refusals = refusals or Refusals()
         self._callbacks = callback, error_callback
-        self._futures: list[ItemFuture[Any]] = [ItemFuture(self._on_part_done) for _ in range(count)]
-        self._number_left, self._chunksize = count, 1  # progress bars read these names
+        self._futures = futures
+        self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
         self._lock = threading.Lock()
         self._done = Latch()
         self._value: Any = None
         self._error: BaseException | None = None
-        if not count:
+        if not futures:
             self._finish()
+        for future in futures:
+            future.on_done.append(self._on_part_done)
 
     def _on_part_done(self, _: object) -> None:
         with self._lock:
@@ -121,11 +126,11 @@ class AsyncResult(standard.AsyncResult[Any]):
 class IMapIterator:
     """An iterator over the results of `imap` or `imap_unordered`."""
 
-    def __init__(self, pool: "Pool") -> None:
+    def __init__(self) -> None:
         # Futures in the order in which `next` returns their results, and None behind the last.
         self._futures: queue.SimpleQueue[ItemFuture[Any] | None] = queue.SimpleQueue()
         self._head: ItemFuture[Any] | None = None  # it was not ready at a timeout
-        self._completions = Completions(pool._refusals)
+        self._completions = Completions(Refusals())  # `Pool` replaces those with its own
         self._reading = threading.Lock()
 
     def __iter__(self) -> "IMapIterator":
@@ -311,7 +316,7 @@ class Pool(SentAsStub, standard.Pool):
             from zmesh._api import functions as api
 
             args, kwds = api.get(api.put((tuple(args), kwds)))
-        result, executor = AsyncResult(self, 1, _only, callback, error_callback), self._executor
+        result, executor = self._result_of(1, _only, callback, error_callback), self._executor
         executor._add(executor._engines.capture(func), tuple(args), dict(kwds or {}), result._futures[0])
         return result
 
@@ -377,7 +382,7 @@ class Pool(SentAsStub, standard.Pool):
             if sizer.is_instant(len(items)):
                 size = -(-len(items) // workers)
         chunks = [items[start : start + size] for start in range(0, len(items), size)]
-        result = AsyncResult(self, len(chunks), _chained, callback, error_callback)
+        result = self._result_of(len(chunks), _chained, callback, error_callback)
         result._chunksize, parts = size, zip(chunks, result._futures, strict=True)
         if sliced_map is not None:
             engines.add([sliced_map.add(chunk, future) for chunk, future in parts])
@@ -386,6 +391,10 @@ class Pool(SentAsStub, standard.Pool):
         for chunk, future in parts:
             executor._add(captured, (chunk,), {}, future)
         return result
+
+    def _result_of(self, count: int, joined: Any, callback: Any, error_callback: Any) -> AsyncResult:
+        futures: list[ItemFuture[Any]] = [ItemFuture() for _ in range(count)]
+        return AsyncResult(futures, joined, callback, error_callback, self._calling_back, self._refusals)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
         """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
@@ -403,7 +412,8 @@ class Pool(SentAsStub, standard.Pool):
         executor = self._executor
         current = executor._engines.capture_for_items(func if chunksize == 1 else partial(_each, func), [iterable])
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
-        results = IMapIterator(self)
+        results = IMapIterator()
+        results._completions.refusals = self._refusals
         feeder = _Feeder(
             lambda item, future: executor._add(current(), (item,), {}, future), items, results, ordered=ordered
         )
