@@ -75,7 +75,7 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:  # with a __getattr__, type checkers would accept any name
-    __getattr__, _ = lazy_exports(__name__, _EXPORTS, _MODULES)
+    __getattr__, __dir__ = lazy_exports(__name__, _EXPORTS, _MODULES)
 
 
 def get_node_ip_address() -> str:
