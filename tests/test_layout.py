@@ -112,9 +112,6 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
     "public classes that return or contain each other": {
         "data.grouped": ["data.dataset"],
         "data.iterator": ["data.dataset"],
-        "rl.config": ["rl.algorithm"],
-        "rl.module": ["rl.algorithm"],
-        "rl.trainable": ["rl.config"],
         "tune.search._samplers": ["tune.search.sample"],
         "util.placement_group": ["util.scheduling_strategies"],
     },
@@ -367,6 +364,7 @@ def test_there_is_no_named_shared_memory_no_pickle_socket_and_no_wildcard_bind()
 HEAVY = ("asyncio", "cloudpickle", "concurrent", "logging", "numpy", "subprocess")
 NOT_LOADED_BY = {  # {what is imported: what that must not load}
     "zmesh": (*HEAVY, "ctypes", "inspect", "lz4", "msgpack", "multiprocessing", "socket", "tempfile", "zmq"),
+    "zmesh.rl.algorithm": ("gymnasium", "torch"),  # a stored study names its configs and trainables
     # `zmesh status` and `zmesh map` must start quickly, and most programs are never monitored and log nothing.
     "zmesh_cli.main, zmesh._runtime.connect.driver": (
         *HEAVY,

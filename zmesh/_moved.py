@@ -107,6 +107,14 @@ RENAMED = {
     "zmesh.data.expressions:_rounded": "zmesh.data._engine.computation.temporal:round_time",
     "zmesh.data.expressions:_same": "zmesh.data.expressions:_identity",
     "zmesh.data.sources:_run_query": "zmesh.data._engine.formats.sql:read_query",
+    "zmesh.rl._multi_agent.team:JointEnv": "zmesh.rl._multi_agent.joint_env:JointEnv",
+    "zmesh.rl.algorithm:_create_learner": "zmesh.rl._model:_create_learner",
+    "zmesh.rl.config:config_of": "zmesh.rl.algorithm:config_of",
+    **{
+        f"zmesh.rl.config:{name}Config": f"zmesh.rl.algorithm:{name}Config"
+        for name in ("Algorithm", "APPO", "DQN", "IMPALA", "PPO", "SAC")
+    },
+    **{f"zmesh.rl.trainable:{name}": f"zmesh.rl.algorithm:{name}" for name in ("APPO", "DQN", "IMPALA", "PPO", "SAC")},
     "zmesh.util.multiprocessing:AsyncResult": "zmesh._parallel.pool:AsyncResult",
     "zmesh.util.multiprocessing:IMapIterator": "zmesh._parallel.pool:IMapIterator",
     "zmesh.util.multiprocessing:Pool": "zmesh._parallel.pool:Pool",

@@ -99,7 +99,7 @@ class Curve:
 
 def run_zmesh(task: Task, curve: Curve, seed: int) -> None:
     """Train with nothing but defaults."""
-    from zmesh.rl.config import config_of
+    from zmesh.rl.algorithm import config_of
 
     with config_of(task.algo).environment(curve.env).debugging(seed=seed).build_algo() as algo:
         while curve.goes_on(algo.train()["num_env_steps_sampled_lifetime"]):

@@ -3,7 +3,7 @@
 import numpy as np
 
 from tests.rl.environments import Drift, DriftInTurns
-from zmesh.rl.config import config_of
+from zmesh.rl.algorithm import config_of
 
 ALGORITHMS = ("PPO", "APPO", "IMPALA", "DQN", "SAC")
 TWO_POLICIES = {"env": DriftInTurns, "policies": ["a", "b"], "policy_mapping_fn": lambda agent, episode: "ab"[agent]}

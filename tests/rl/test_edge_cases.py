@@ -82,7 +82,7 @@ def test_a_mapping_or_a_model_that_actors_need_must_be_picklable():
 @pytest.mark.expects_warnings("rl.unused_gpu")
 def test_a_learner_that_leaves_the_gpu_unused_gets_a_warning(gpus, count, monkeypatch, caplog):
     pytest.importorskip("torch", reason=".ci/run installs it")
-    monkeypatch.setattr("zmesh.rl.algorithm._has_gpu", lambda: True)
+    monkeypatch.setattr("zmesh.rl._model._has_gpu", lambda: True)
     small_config("PPO", use_lstm=True, num_learners=1, num_gpus_per_learner=gpus).build_algo()
     assert caplog.text.count("without a GPU") == count
 

@@ -15,7 +15,7 @@ from zmesh.rl._learners.policy import VALUES, Policy
 from zmesh.rl._learners.ppo import PPO
 from zmesh.rl._learners.replay import ReplayBuffer
 from zmesh.rl._learners.sac import SquashedGaussian
-from zmesh.rl.config import APPOConfig, PPOConfig
+from zmesh.rl.algorithm import APPOConfig, PPOConfig
 
 pytestmark = pytest.mark.slow  # so that CI, which has the extra by then, runs it
 

@@ -20,7 +20,7 @@ from tests.rl.environments import Corridor, Drift, DriftInTurns
 from tests.rl.small import ALGORITHMS, TWO_POLICIES, outputs, random_features, small_config, untimed
 from zmesh import rl
 from zmesh.exceptions import ConfigError
-from zmesh.rl.config import AlgorithmConfig, config_of
+from zmesh.rl.algorithm import AlgorithmConfig, config_of
 
 
 def log(metrics_logger):

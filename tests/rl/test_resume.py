@@ -16,7 +16,7 @@ from gymnasium import spaces
 
 from tests.rl.small import ALGORITHMS, TWO_POLICIES, outputs, random_features, small_config, untimed
 from zmesh import rl
-from zmesh.rl.config import config_of
+from zmesh.rl.algorithm import config_of
 
 CHOICES = {
     "seed": [None, 7],

@@ -18,7 +18,7 @@ _STOPPERS = (
     "timeout",
     "trial_plateau",
 )
-_RL = ("zmesh.rl", "zmesh.rl.config", "zmesh.rl.trainable")
+_RL = ("zmesh.rl", "zmesh.rl.algorithm", "zmesh.rl.config", "zmesh.rl.trainable")
 
 # {Ray's module: the zmesh modules that hold its names}
 MODULES: dict[str, tuple[str, ...]] = {

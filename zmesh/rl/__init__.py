@@ -14,8 +14,8 @@ if TYPE_CHECKING:  # at run time each name is imported when it is first used
     from zmesh.exceptions import DivergedError, EnvError
     from zmesh.rl._callbacks import RLlibCallback
     from zmesh.rl._multi_agent.env import MultiAgentEnv
-    from zmesh.rl.algorithm import Algorithm
-    from zmesh.rl.config import APPOConfig, DefaultModelConfig, DQNConfig, IMPALAConfig, PPOConfig, SACConfig
+    from zmesh.rl.algorithm import Algorithm, APPOConfig, DQNConfig, IMPALAConfig, PPOConfig, SACConfig
+    from zmesh.rl.config import DefaultModelConfig
     from zmesh.rl.envs import register_env
     from zmesh.rl.module import RLModule
     from zmesh.rl.training import train
@@ -25,8 +25,8 @@ _EXPORTS = {
     "zmesh.exceptions": ("DivergedError", "EnvError"),
     "zmesh.rl._callbacks": ("RLlibCallback",),
     "zmesh.rl._multi_agent.env": ("MultiAgentEnv",),
-    "zmesh.rl.algorithm": ("Algorithm",),
-    "zmesh.rl.config": ("APPOConfig", "DQNConfig", "DefaultModelConfig", "IMPALAConfig", "PPOConfig", "SACConfig"),
+    "zmesh.rl.algorithm": ("Algorithm", "APPOConfig", "DQNConfig", "IMPALAConfig", "PPOConfig", "SACConfig"),
+    "zmesh.rl.config": ("DefaultModelConfig",),
     "zmesh.rl.envs": ("register_env",),
     "zmesh.rl.module": ("RLModule",),
     "zmesh.rl.training": ("train",),

@@ -368,3 +368,15 @@ def at_step(schedule: Any, step: int) -> float:
             return float(previous[1] + fraction * (point[1] - previous[1]))
         previous = point
     return float(previous[1])
+
+
+def options_of(algo: str) -> dict[str, Option]:
+    """Return the options that the algorithm with this name supports.
+
+    Raises:
+        ConfigError: The name is unknown.
+    """
+    by_name = {"PPO": PPO, "DQN": DQN, "SAC": SAC, "APPO": APPO, "IMPALA": IMPALA}
+    if algo not in by_name:
+        raise ConfigError(f"algo must be one of {', '.join(map(repr, by_name))}; got {algo!r}")
+    return by_name[algo]

@@ -1,39 +1,43 @@
 """Stores options as JSON without changing their values or types. What cannot be stored is recorded as missing."""
 
+import functools
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from gymnasium import spaces
 
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _checkpoint
 from zmesh.rl._multi_agent.team import StoredMapping
 
 TYPE = "__type__"  # marks a dict that stands for a value of another type
-
-# {type: (a function that returns a value's parts, a function that rebuilds it from them)}
-CODECS: dict[type, tuple[Callable[[Any], Any], Callable[..., Any]]] = {
-    **{kind: (lambda value: [list(value)], kind) for kind in (tuple, set, frozenset, bytes)},
-    **{kind: (lambda value: [list(map(list, value.items()))], kind) for kind in (dict, OrderedDict)},
-    range: (lambda value: [value.start, value.stop, value.step], range),
-    type(Path()): (lambda value: [str(value)], Path),
-    np.generic: (lambda value: [value.item(), value.dtype.str], lambda item, dtype: np.array(item, dtype)[()]),
-    np.ndarray: (
-        lambda value: [value.ravel().tolist(), value.dtype.str, value.shape],
-        lambda items, dtype, shape: np.array(items, dtype).reshape(shape),
-    ),
-    spaces.Box: (lambda box: [*_bounds(box), box.shape, box.dtype.str], lambda *parts: _box(*parts)),
-    spaces.Discrete: (lambda space: [int(space.n), None, int(space.start)], spaces.Discrete),
-    spaces.MultiDiscrete: (lambda space: [space.nvec, space.dtype.str, None, space.start], spaces.MultiDiscrete),
-    spaces.MultiBinary: (lambda space: [space.n], spaces.MultiBinary),
-    spaces.Tuple: (lambda space: [space.spaces], spaces.Tuple),
-    spaces.Dict: (lambda space: [list(space.spaces.items())], spaces.Dict),
-}
-DECODERS = {kind.__name__: rebuild for kind, (_, rebuild) in CODECS.items()}
 ARRAY_ITEMS_MAX = 100_000  # a larger array is data, which should not be copied into every checkpoint
+
+
+@functools.cache
+def _codecs() -> dict[type, tuple[Callable[[Any], Any], Callable[..., Any]]]:
+    """Return {type: (a function that returns a value's parts, a function that rebuilds it from them)}."""
+    from gymnasium import spaces  # a stored config must load without it
+
+    return {
+        **{kind: (lambda value: [list(value)], kind) for kind in (tuple, set, frozenset, bytes)},
+        **{kind: (lambda value: [list(map(list, value.items()))], kind) for kind in (dict, OrderedDict)},
+        range: (lambda value: [value.start, value.stop, value.step], range),
+        type(Path()): (lambda value: [str(value)], Path),
+        np.generic: (lambda value: [value.item(), value.dtype.str], lambda item, dtype: np.array(item, dtype)[()]),
+        np.ndarray: (
+            lambda value: [value.ravel().tolist(), value.dtype.str, value.shape],
+            lambda items, dtype, shape: np.array(items, dtype).reshape(shape),
+        ),
+        spaces.Box: (lambda box: [*_bounds(box), box.shape, box.dtype.str], _box),
+        spaces.Discrete: (lambda space: [int(space.n), None, int(space.start)], spaces.Discrete),
+        spaces.MultiDiscrete: (lambda space: [space.nvec, space.dtype.str, None, space.start], spaces.MultiDiscrete),
+        spaces.MultiBinary: (lambda space: [space.n], spaces.MultiBinary),
+        spaces.Tuple: (lambda space: [space.spaces], spaces.Tuple),
+        spaces.Dict: (lambda space: [list(space.spaces.items())], spaces.Dict),
+    }
 
 
 def _bounds(box: Any) -> list[Any]:
@@ -43,8 +47,10 @@ def _bounds(box: Any) -> list[Any]:
     return [bound.flat[0].item() if len(np.unique(bound)) == 1 else bound for bound in bounds]
 
 
-def _box(low: Any, high: Any, shape: tuple[int, ...], dtype: str) -> spaces.Box:
+def _box(low: Any, high: Any, shape: tuple[int, ...], dtype: str) -> Any:
     """Rebuild a Box, whose constructor rejects Boolean scalars as bounds."""
+    from gymnasium import spaces
+
     low, high = (int(bound) if isinstance(bound, bool) else bound for bound in (low, high))
     return spaces.Box(low, high, shape, np.dtype(dtype).type)
 
@@ -63,9 +69,9 @@ def encode(value: Any) -> Any:
     if kind is dict and all(type(key) is str and key != TYPE for key in value):
         return {key: encode(item) for key, item in value.items()}
     is_array = kind in (np.generic, np.ndarray)
-    if kind not in CODECS or (is_array and (value.dtype.kind not in "biufU" or value.size > ARRAY_ITEMS_MAX)):
+    if kind not in _codecs() or (is_array and (value.dtype.kind not in "biufU" or value.size > ARRAY_ITEMS_MAX)):
         raise TypeError(f"cannot store a {kind.__name__}")
-    return {TYPE: kind.__name__, "parts": encode(CODECS[kind][0](value))}
+    return {TYPE: kind.__name__, "parts": encode(_codecs()[kind][0](value))}
 
 
 def decode(value: Any) -> Any:
@@ -75,7 +81,8 @@ def decode(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     if TYPE in value:
-        return DECODERS[value[TYPE]](*decode(value["parts"]))
+        decoders = {kind.__name__: rebuild for kind, (_, rebuild) in _codecs().items()}
+        return decoders[value[TYPE]](*decode(value["parts"]))
     return {key: decode(item) for key, item in value.items()}
 
 

@@ -1,22 +1,22 @@
-"""`Algorithm`, which connects environment runners to a learner, and evaluates and saves the policy."""
+"""`Algorithm`, which connects environment runners to a learner, and evaluates and saves the policy.
+
+The configs and trainables are here too, because RLlib's API makes them refer to each other: a config builds an
+algorithm, a checkpoint yields a config, and each config names its trainable.
+"""
 
 import os
-import sys
 import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
-from importlib.util import find_spec
 from math import ceil, floor, inf, isfinite, nan
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import numpy as np
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
-from zmesh._base.extras import missing_package
+from zmesh._base.extras import require
 from zmesh._base.log import warn
 from zmesh._base.urls import redact
 from zmesh._runs.storage import is_url, plain_path
@@ -26,36 +26,28 @@ from zmesh.exceptions import (
     DivergedError,
     PlacementGroupUnschedulableError,
 )
-from zmesh.rl import _checkpoint, _plots, _stored_options
+from zmesh.rl import _checkpoint, _options, _plots, _stored_options
 from zmesh.rl._callbacks import split_callbacks
-from zmesh.rl._learners import masks
-from zmesh.rl._learners.appo import APPO
-from zmesh.rl._learners.dqn import DQN
 from zmesh.rl._learners.fragment import Episode, Fragment
-from zmesh.rl._learners.images import is_image_space
-from zmesh.rl._learners.ppo import PPO
-from zmesh.rl._learners.sac import SAC
 from zmesh.rl._learners.sharding import PeerLostError
 from zmesh.rl._metrics import Metrics, MetricsLogger
+from zmesh.rl._model import EVALUATION_SEED, RUNNER_SEED, Model
+from zmesh.rl._multi_agent.joint_env import JointEnv
 from zmesh.rl._multi_agent.team import (
     DEFAULT_POLICY,
-    JointEnv,
-    MultiAgentLearner,
     PolicyMapping,
     StoredMapping,
-    assign_policies,
-    policy_spaces,
 )
 from zmesh.rl._options import learner_resources, merged
 from zmesh.rl._runner import RunnerConfig
 from zmesh.rl._runner_group import ATTEMPTS_MAX, EnvRunnerGroup
-from zmesh.rl._seeding import GlobalGenerators
-from zmesh.rl._unused_options import check_single_step, check_unused, warn_unused
+from zmesh.rl._unused_options import check_single_step
 from zmesh.rl._upgrade import upgrade
-from zmesh.rl.config import AlgorithmConfig, config_of
-from zmesh.rl.envs import EnvFactory, Spaces, env_factory
+from zmesh.rl.config import ConfigBase
+from zmesh.rl.envs import EnvFactory
 from zmesh.rl.module import RLModule
-from zmesh.runtime_context import get_runtime_context
+from zmesh.rl.trainable import AlgorithmTrainable
+from zmesh.tune.trainables import register_trainable
 
 if TYPE_CHECKING:
     from zmesh.rl._learner_group import LearnerGroup
@@ -68,13 +60,9 @@ OFF_POLICY_ITERATION_STEPS_MIN = 1000  # minimum steps per `train()` call for of
 DIVERGED_MAX = 3  # consecutive updates with a non-finite loss before DivergedError
 STORED_REPLAY_BYTES = {True: inf, False: 0, None: 256e6}  # by the value of store_buffer_in_checkpoints
 GRADIENT_NORM_KEY = "gradients_default_optimizer_global_norm"
-LEARNER_SEED, RUNNER_SEED, EVALUATION_SEED = range(3)  # the independent random streams of `Algorithm._seed`
 
 
-LEARNERS: dict[str, type[PPO | SAC | DQN]] = {"PPO": PPO, "SAC": SAC, "DQN": DQN, "APPO": APPO, "IMPALA": APPO}
-
-
-class Algorithm:
+class Algorithm(Model):
     """Trains a policy. Create one with `config.build_algo()`. Not thread-safe.
 
     Args:
@@ -89,28 +77,13 @@ class Algorithm:
         iteration: The number of completed `train` calls.
     """
 
+    config: AlgorithmConfig
+
     def __init__(self, config: AlgorithmConfig) -> None:
-        if config.env is None:
-            raise ConfigError('the config has no environment. Set one, as in PPOConfig().environment("CartPole-v1")')
-        self.config = config.copy()
-        self._options = options = self.config.to_dict()
-        if "train_batch_size" not in options:
-            options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
-        check_unused(options, config.known)
-        if options["num_learners"] == 1 and _holds_resources(*learner_resources(options)):
-            options["num_learners"] = 0  # an actor might wait forever for the resources that this process holds
-        if options["num_learners"] > 1 and find_spec("torch") is None:
-            raise missing_package("num_learners above 1", "torch")
-        self._entropy = np.random.SeedSequence(options["seed"]).entropy
-        self._is_off_policy = "replay_buffer_config" in options  # DQN and SAC
-        self._legacy_actions = False
-        self._factory = self._factory_for(options["env_config"])
-        with self._global_generators():
-            self._inspect_environment()
-        self._build_learner()
-        self._callbacks, self._runner_callbacks = split_callbacks(options)
+        super().__init__(config.copy())
+        self._is_off_policy = "replay_buffer_config" in self._options  # DQN and SAC
+        self._callbacks, self._runner_callbacks = split_callbacks(self._options)
         self._metrics = {"env_runners": Metrics(), "result": Metrics()}
-        self._missing: set[str] = set()  # options that the checkpoint could not store
         self._learner_restarts = 0
         self.episodes: list[Episode] = []
         self.iteration = self._steps = 0
@@ -120,71 +93,6 @@ class Algorithm:
         self._asked_at: list[int] = []  # the update count at which each runner received its policy
         self._runners: EnvRunnerGroup | None = None
         self._evaluators: EnvRunnerGroup | None = None
-
-    def _factory_for(self, env_config: dict[str, Any]) -> EnvFactory:
-        options = self._options
-        spaces = {name: options[name] for name in ("observation_space", "action_space")}
-        factory = env_factory(options["env"], env_config)
-        return replace(factory, **spaces, num_workers=options["num_env_runners"], legacy_actions=self._legacy_actions)
-
-    def _global_generators(self) -> GlobalGenerators:
-        return GlobalGenerators(None if self._options["seed"] is None else self._seed(LEARNER_SEED))
-
-    def _inspect_environment(self) -> None:
-        """Find the policies and their spaces, with a temporary environment."""
-        env = self._factory.make()
-        try:
-            self._policy_agents = assign_policies(env, self._options)
-            self._spaces = (
-                {DEFAULT_POLICY: Spaces(env, self._factory)}
-                if self._policy_agents is None
-                else policy_spaces(env, self._factory, self._policy_agents)
-            )
-        finally:
-            if hasattr(env, "close"):
-                env.close()
-        if self._policy_agents is None and self._options["policies_to_train"] is not None:
-            warn_unused("policies_to_train", "the environment has a single agent")
-        for spaces in self._spaces.values():
-            if self.config.name == "SAC" and is_image_space(spaces.observation):
-                raise ConfigError("SAC does not support image observations. Use PPO, or use vector observations")
-            has_mask = masks.KEY in getattr(spaces.observation, "spaces", ()) and not self._options.get(
-                "rl_module_spec"
-            )
-            if has_mask and masks.mask_columns(spaces.observation, spaces.action) is None:
-                warn_unused(masks.KEY, "masking requires Discrete(n) actions and a Box or MultiBinary mask of size n")
-
-    def _build_learner(self) -> None:
-        count = self._options["num_learners"]
-        # Callbacks and environments may be impossible to pickle, and learner actors do not need them.
-        unneeded = ("on_", "env", "evaluation_", "policy_mapping_fn")
-        options = {name: value for name, value in self._options.items() if not name.startswith(unneeded)}
-        create = partial(
-            _create_learner,
-            self.config.name,
-            options,
-            self._spaces,
-            bool(self._policy_agents),
-            self._seed(LEARNER_SEED),
-        )
-        with self._global_generators():
-            self._learner: Any = create("cpu" if count else None)
-        self._learner_group: LearnerGroup | None = None
-        if count:
-            from zmesh.rl import _learner_group  # imports Train
-
-            with_torch = count > 1 or getattr(self._learner.policy(), "net", None) is not None
-            self._learner_group = _learner_group.LearnerGroup(self._learner, create, count, with_torch)
-            if count == 1 and with_torch and options["num_gpus_per_learner"] is None and _has_gpu():
-                warn(
-                    "rl.unused_gpu",
-                    "num_learners=1 learns in an actor without a GPU, although this process has one. Set "
-                    "num_gpus_per_learner, or num_learners=0",
-                )
-
-    def _seed(self, stream: int) -> np.random.SeedSequence:
-        """Return the seed of a random stream for the current step count."""
-        return np.random.SeedSequence(self._entropy, spawn_key=(stream, getattr(self, "_steps", 0)))
 
     @classmethod
     def from_checkpoint(
@@ -207,29 +115,7 @@ class Algorithm:
         Raises:
             ConfigError: There is no checkpoint at `path`, or the environment must be passed explicitly.
         """
-        state, arrays = _checkpoint.read(path)
-        environment = _checkpoint.resolve_environment(state["env"]) if env is None else env
-        if environment is None or (env_config is None and state["options"].get("env_config") == _checkpoint.ABSENT):
-            raise ConfigError(
-                f"cannot recreate the environment {state['env_name']} from the checkpoint. Import its module first, "
-                "or pass it: Algorithm.from_checkpoint(path, env=..., env_config=...)"
-            )
-        is_instance = hasattr(env, "step") and not isinstance(env, type) and getattr(env, "spec", None) is None
-        if is_instance and env_config is None:
-            env_config = {}  # the caller has configured it
-        overrides = {"env_config": env_config, "rl_module_spec": rl_module_spec}
-        options |= {name: value for name, value in overrides.items() if value is not None}
-        state = upgrade(state, options)
-        options, missing = _stored_options.load_options(state, options)
-        algorithm = cls(config_of(state["algo"]).environment(environment).set(**options))
-        algorithm._missing, entropy = missing, algorithm._entropy
-        if not state["has_buffers"] and options.get("rl_module_spec"):  # the original seed recreates its random buffers
-            algorithm._entropy = state["entropy"]
-            algorithm._build_learner()
-        algorithm._restore(state, arrays)
-        if options.get("seed") != state["options"].get("seed"):
-            algorithm._entropy = entropy
-        return algorithm
+        return cls._load(path, config_of, options, env, env_config, rl_module_spec)
 
     @property
     def threshold(self) -> float | None:
@@ -551,10 +437,7 @@ class Algorithm:
         Raises:
             ConfigError: There is no policy with that name.
         """
-        if module_id not in self._spaces:
-            raise ConfigError(f"unknown policy {module_id!r}; the policies are {list(self._spaces)}")
-        policy = self._learner.policy()
-        return RLModule(policy if self._policy_agents is None else policy[module_id], self._spaces[module_id])
+        return RLModule(*self._policy_named(module_id))
 
     def plot(self, path: str | os.PathLike[str]) -> None:
         """Save a plot of the episode returns against the number of steps to an image file.
@@ -644,22 +527,10 @@ class Algorithm:
         self._restore(upgrade(state), arrays)
 
     def _restore(self, state: dict[str, Any], arrays: _checkpoint.Arrays) -> None:
-        if bool(state["seats"]) != bool(self._policy_agents):
-            raise ConfigError(f"the checkpoint is for a {'multi' if state['seats'] else 'single'}-agent environment")
+        self._check_agents(state)
         self.stop()
-        self._learner.load(state["learner"], arrays)
-        for name in self._options.keys() & {"fcnet_activation", "observation_filter"}:
-            if (stored := state["options"].get(name, self.config.known[name].default)) != self._options[name]:
-                warn(
-                    "rl.changed_option",
-                    f"the checkpoint was trained with {name}={stored!r}, not {self._options[name]!r}",
-                )
-        self._legacy_actions = state["legacy_actions"]
-        self._factory = replace(self._factory, legacy_actions=self._legacy_actions)
-        for name, spaces in self._spaces.items():
-            env = SimpleNamespace(observation_space=spaces.observation, action_space=spaces.action)
-            self._spaces[name] = Spaces(env, self._factory)
-        self._entropy, self.iteration = state["entropy"], state["iteration"]
+        self._restore_learner(state, arrays)
+        self.iteration = state["iteration"]
         self._steps, self._seconds = state["steps"], state["seconds"]
         self._dropped, self._restarts, self._learner_restarts = state["counters"]
         self._diverged = 0
@@ -694,36 +565,6 @@ class Algorithm:
         self.stop()
 
 
-def _holds_resources(cpus: float, gpus: float) -> bool:
-    """Return whether this is a task or actor, such as a trial, that has reserved a learner's resources."""
-    held = get_runtime_context().get_assigned_resources() if api.is_initialized() else {}
-    return bool(held) and (held.get("GPU", 0) > 0 if gpus else held.get("CPU", 0) >= cpus)
-
-
-def _has_gpu() -> bool:
-    torch = sys.modules.get("torch")
-    return torch is not None and bool(torch.cuda.is_available())
-
-
-def _create_learner(
-    algo: str,
-    options: dict[str, Any],
-    spaces: dict[str, Spaces],
-    is_multi_agent: bool,
-    seed: np.random.SeedSequence,
-    device: str | None,
-) -> Any:
-    """Create the learner of all policies. If `device` is None, `num_gpus_per_learner` selects it."""
-
-    def create(spaces: Spaces, seed: np.random.SeedSequence) -> Any:
-        config = options | {"observation_space": spaces.observation, "action_space": spaces.action, "device": device}
-        return LEARNERS[algo](config, spaces.inputs, spaces.outputs, spaces.is_discrete, seed)
-
-    if is_multi_agent:
-        return MultiAgentLearner(create, spaces, options["policies_to_train"], seed)
-    return create(spaces[DEFAULT_POLICY], seed)
-
-
 def _episode_metrics(episodes: list[Episode]) -> dict[str, Any]:
     """Return the result metrics for some episodes. They are NaN if there are no episodes."""
     totals, lengths = [episode.total for episode in episodes], [episode.length for episode in episodes]
@@ -741,3 +582,133 @@ def _episode_metrics(episodes: list[Episode]) -> dict[str, Any]:
         }
         metrics["agent_episode_returns_mean"] = means
     return metrics
+
+
+class AlgorithmConfig(ConfigBase):
+    """An algorithm's environment and options, with RLlib's names.
+
+    Each builder method sets options and returns the config. Options can also be read and set as attributes. As a
+    mapping, the config contains `env` and the options that were set explicitly.
+
+    Attributes:
+        name: The name of the algorithm.
+        algo_class: The trainable to pass to `tune.Tuner`. The name is also accepted.
+        known: The options that the algorithm supports.
+    """
+
+    algo_class: ClassVar[type[AlgorithmTrainable]]
+
+    def build_algo(self) -> Algorithm:
+        """Build the algorithm.
+
+        Raises:
+            ConfigError: The environment cannot be created, or the algorithm does not support it.
+        """
+        for name in self:
+            if _options.is_search_space(self[name]):
+                raise ConfigError(
+                    f"{name} is a search space. Pass this config to tune.Tuner as param_space instead of building it"
+                )
+        require("zmesh.rl", "gymnasium", install="gymnasium threadpoolctl")
+        return Algorithm(self)
+
+    build = build_algo
+
+
+class PPO(AlgorithmTrainable):
+    """Proximal policy optimization."""
+
+
+class APPO(AlgorithmTrainable):
+    """Asynchronous PPO, in which runners do not wait for each other."""
+
+
+class IMPALA(APPO):
+    """APPO without clipping."""
+
+
+class SAC(AlgorithmTrainable):
+    """Soft actor-critic."""
+
+
+class DQN(AlgorithmTrainable):
+    """Deep Q-networks."""
+
+
+class PPOConfig(AlgorithmConfig):
+    """The config for proximal policy optimization (PPO).
+
+    Example:
+        >>> config = zmesh.rl.PPOConfig().environment("CartPole-v1").training(lr=0.002)
+        >>> with config.build_algo() as algo:
+        ...     result = algo.train()
+        >>> result["num_env_steps_sampled_lifetime"] > 900
+        True
+    """
+
+    name, algo_class, known = "PPO", PPO, _options.PPO
+
+
+class APPOConfig(AlgorithmConfig):
+    """The config for asynchronous PPO, in which runners of different speeds do not wait for each other.
+
+    Example:
+        >>> config = zmesh.rl.APPOConfig().environment("CartPole-v1").training(max_lag=8)
+        >>> config.vtrace
+        True
+    """
+
+    name, algo_class, known = "APPO", APPO, _options.APPO
+
+
+class IMPALAConfig(APPOConfig):
+    """The config for IMPALA: APPO with one epoch per batch and no clipping.
+
+    Example:
+        >>> zmesh.rl.IMPALAConfig().clip_param
+        inf
+    """
+
+    name, algo_class, known = "IMPALA", IMPALA, _options.IMPALA
+
+
+class SACConfig(AlgorithmConfig):
+    """The config for soft actor-critic (SAC), for continuous actions. It needs fewer steps but more CPU per step.
+
+    Example:
+        >>> config = zmesh.rl.SACConfig().environment("Pendulum-v1").training(train_batch_size=64)
+        >>> config.training_intensity is None
+        True
+    """
+
+    name, algo_class, known = "SAC", SAC, _options.SAC
+
+
+class DQNConfig(AlgorithmConfig):
+    """The config for deep Q-networks (DQN), for discrete actions. Each step is replayed many times.
+
+    Example:
+        >>> config = zmesh.rl.DQNConfig().environment("CartPole-v1").training(epsilon=[[0, 1.0], [5000, 0.01]])
+        >>> config.double_q
+        True
+    """
+
+    name, algo_class, known = "DQN", DQN, _options.DQN
+
+
+CONFIGS: dict[str, type[AlgorithmConfig]] = {
+    config.name: config for config in (PPOConfig, DQNConfig, SACConfig, APPOConfig, IMPALAConfig)
+}
+for _config in CONFIGS.values():
+    _config.algo_class.config_class = _config
+    register_trainable(_config.name, _config.algo_class)
+
+
+def config_of(algo: str) -> AlgorithmConfig:
+    """Return a new config for the algorithm with the given name.
+
+    Raises:
+        ConfigError: The name is unknown.
+    """
+    _options.options_of(algo)  # validates the name
+    return CONFIGS[algo]()

@@ -1,30 +1,26 @@
-"""Algorithm configs with RLlib's builder methods: `PPOConfig().environment("CartPole-v1").build_algo()`."""
+"""The options of an algorithm, and RLlib's builder methods for setting them."""
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, Unpack, cast
 
-from zmesh._base.extras import require
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _options
 from zmesh.rl._callbacks import RLlibCallback, callback_methods
 from zmesh.rl._options import Option
 from zmesh.rl._unused_options import warn_unused
 from zmesh.rl.envs import portable_env
-from zmesh.rl.trainable import APPO, DQN, IMPALA, PPO, SAC, AlgorithmTrainable
-from zmesh.tune.trainables import register_trainable
 
 if TYPE_CHECKING:
     from zmesh.rl import _types
-    from zmesh.rl.algorithm import Algorithm
 
 
 def _keeps_omitted[Method: Callable[..., Any]](method: Method) -> Method:
     """Make `learners` use the config's current values for omitted arguments, instead of its signature's defaults."""
 
     @functools.wraps(method)
-    def call(self: "AlgorithmConfig", *arguments: Any, **given: Any) -> Any:
+    def call(self: "ConfigBase", *arguments: Any, **given: Any) -> Any:
         omitted = ("num_learners", "num_cpus_per_learner")[len(arguments) :]
         return method(self, *arguments, **{name: getattr(self, name) for name in omitted} | given)
 
@@ -55,20 +51,10 @@ class DefaultModelConfig:
     use_lstm: bool = False
 
 
-class AlgorithmConfig(Mapping[str, Any]):
-    """An algorithm's environment and options, with RLlib's names.
-
-    Each builder method sets options and returns the config. Options can also be read and set as attributes. As a
-    mapping, the config contains `env` and the options that were set explicitly.
-
-    Attributes:
-        name: The name of the algorithm.
-        algo_class: The trainable to pass to `tune.Tuner`. The name is also accepted.
-        known: The options that the algorithm supports.
-    """
+class ConfigBase(Mapping[str, Any]):
+    """The options and builder methods of `AlgorithmConfig`, which adds the means to train."""
 
     name: ClassVar[str]
-    algo_class: ClassVar[type[AlgorithmTrainable]]
     known: ClassVar[dict[str, Option]]
     _is_batch_total = True  # False if the batch size was given as `train_batch_size_per_learner`
 
@@ -275,24 +261,6 @@ class AlgorithmConfig(Mapping[str, Any]):
         is_shared = self._is_batch_total and self._given.get("num_learners", 0) not in (0, 1)
         return "train_batch_size" if name == "train_batch_size_per_learner" and is_shared else name
 
-    def build_algo(self) -> "Algorithm":
-        """Build the algorithm.
-
-        Raises:
-            ConfigError: The environment cannot be created, or the algorithm does not support it.
-        """
-        for name in self:
-            if _options.is_search_space(self[name]):
-                raise ConfigError(
-                    f"{name} is a search space. Pass this config to tune.Tuner as param_space instead of building it"
-                )
-        require("zmesh.rl", "gymnasium", install="gymnasium threadpoolctl")
-        from zmesh.rl.algorithm import Algorithm
-
-        return Algorithm(self)
-
-    build = build_algo
-
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
@@ -325,82 +293,3 @@ class AlgorithmConfig(Mapping[str, Any]):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(f'{name}={self[name]!r}' for name in self)})"
-
-
-class PPOConfig(AlgorithmConfig):
-    """The config for proximal policy optimization (PPO).
-
-    Example:
-        >>> config = zmesh.rl.PPOConfig().environment("CartPole-v1").training(lr=0.002)
-        >>> with config.build_algo() as algo:
-        ...     result = algo.train()
-        >>> result["num_env_steps_sampled_lifetime"] > 900
-        True
-    """
-
-    name, algo_class, known = "PPO", PPO, _options.PPO
-
-
-class APPOConfig(AlgorithmConfig):
-    """The config for asynchronous PPO, in which runners of different speeds do not wait for each other.
-
-    Example:
-        >>> config = zmesh.rl.APPOConfig().environment("CartPole-v1").training(max_lag=8)
-        >>> config.vtrace
-        True
-    """
-
-    name, algo_class, known = "APPO", APPO, _options.APPO
-
-
-class IMPALAConfig(APPOConfig):
-    """The config for IMPALA: APPO with one epoch per batch and no clipping.
-
-    Example:
-        >>> zmesh.rl.IMPALAConfig().clip_param
-        inf
-    """
-
-    name, algo_class, known = "IMPALA", IMPALA, _options.IMPALA
-
-
-class SACConfig(AlgorithmConfig):
-    """The config for soft actor-critic (SAC), for continuous actions. It needs fewer steps but more CPU per step.
-
-    Example:
-        >>> config = zmesh.rl.SACConfig().environment("Pendulum-v1").training(train_batch_size=64)
-        >>> config.training_intensity is None
-        True
-    """
-
-    name, algo_class, known = "SAC", SAC, _options.SAC
-
-
-class DQNConfig(AlgorithmConfig):
-    """The config for deep Q-networks (DQN), for discrete actions. Each step is replayed many times.
-
-    Example:
-        >>> config = zmesh.rl.DQNConfig().environment("CartPole-v1").training(epsilon=[[0, 1.0], [5000, 0.01]])
-        >>> config.double_q
-        True
-    """
-
-    name, algo_class, known = "DQN", DQN, _options.DQN
-
-
-CONFIGS: dict[str, type[AlgorithmConfig]] = {
-    config.name: config for config in (PPOConfig, DQNConfig, SACConfig, APPOConfig, IMPALAConfig)
-}
-for _config in CONFIGS.values():
-    register_trainable(_config.name, _config.algo_class)
-
-
-def config_of(algo: str) -> AlgorithmConfig:
-    """Return a new config for the algorithm with the given name.
-
-    Raises:
-        ConfigError: The name is unknown.
-    """
-    if algo not in CONFIGS:
-        raise ConfigError(f"algo must be one of {', '.join(map(repr, CONFIGS))}; got {algo!r}")
-    return CONFIGS[algo]()

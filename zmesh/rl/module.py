@@ -6,6 +6,8 @@ import numpy as np
 
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.policy import Policy, check_masks
+from zmesh.rl._model import load_policy
+from zmesh.rl._multi_agent.team import DEFAULT_POLICY
 from zmesh.rl.envs import Spaces
 
 if TYPE_CHECKING:
@@ -30,12 +32,8 @@ class RLModule:
             ConfigError: The checkpoint or policy does not exist, or loading it requires extra arguments to
                 `Algorithm.from_checkpoint`.
         """
-        from zmesh.rl.algorithm import Algorithm
-
         folder, _, name = str(getattr(path, "path", path)).partition("/learner_group/learner/rl_module/")
-        # With a remote learner, this process needs no GPU. The actor is never started, because nothing is trained.
-        algorithm = Algorithm.from_checkpoint(folder, num_learners=1)
-        return algorithm.get_module(name) if name else algorithm.get_module()
+        return RLModule(*load_policy(folder, name or DEFAULT_POLICY))
 
     def get_initial_state(self) -> Array:
         """Return the recurrent state for the start of an episode. The array is empty without `use_lstm`."""

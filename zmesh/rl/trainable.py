@@ -10,14 +10,12 @@ from zmesh.tune.trainables import Trainable
 class AlgorithmTrainable(Trainable):
     """A trainable in which each step calls `Algorithm.train`."""
 
-    algo: ClassVar[str]
+    config_class: ClassVar[type[Any]]  # the AlgorithmConfig whose `algo_class` this is
 
     @classmethod
     def default_resource_request(cls, config: dict[str, Any]) -> PlacementGroupFactory | dict[str, float]:
         """Return a trial's resources: one CPU, plus the resources of its learners and runners."""
-        from zmesh.rl.config import config_of
-
-        options = config_of(cls.algo).set(**{name: value for name, value in config.items() if name != "env"}).to_dict()
+        options = cls.config_class().set(**{name: value for name, value in config.items() if name != "env"}).to_dict()
         actor = {"CPU": options["num_cpus_per_env_runner"], "GPU": options["num_gpus_per_env_runner"]}
         evaluator = actor if options["evaluation_parallel_to_training"] else actor | {"CPU": 0}
         actors = [actor] * options["num_env_runners"] + [evaluator] * options["evaluation_num_env_runners"]
@@ -39,14 +37,13 @@ class AlgorithmTrainable(Trainable):
 
     def setup(self, config: dict[str, Any], *_: Any, **parameters: Any) -> None:
         """Build the algorithm."""
-        from zmesh.rl.config import config_of
-
         options = dict(config)
-        self._algorithm = config_of(self.algo).environment(options.pop("env", None)).set(**options).build_algo()
+        self._algorithm = self.config_class().environment(options.pop("env", None)).set(**options).build_algo()
 
     def step(self) -> dict[str, Any]:
         """Train for one iteration."""
-        return self._algorithm.train()
+        result: dict[str, Any] = self._algorithm.train()
+        return result
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:
         """Save a checkpoint that `Algorithm.from_checkpoint` can load."""
@@ -59,33 +56,3 @@ class AlgorithmTrainable(Trainable):
     def cleanup(self) -> None:
         """Stop the actors."""
         self._algorithm.stop()
-
-
-class PPO(AlgorithmTrainable):
-    """Proximal policy optimization."""
-
-    algo = "PPO"
-
-
-class APPO(AlgorithmTrainable):
-    """Asynchronous PPO, in which runners do not wait for each other."""
-
-    algo = "APPO"
-
-
-class IMPALA(APPO):
-    """APPO without clipping."""
-
-    algo = "IMPALA"
-
-
-class SAC(AlgorithmTrainable):
-    """Soft actor-critic."""
-
-    algo = "SAC"
-
-
-class DQN(AlgorithmTrainable):
-    """Deep Q-networks."""
-
-    algo = "DQN"

@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from zmesh._base.status_line import StatusLine
 from zmesh.exceptions import ConfigError
-from zmesh.rl.algorithm import Algorithm
-from zmesh.rl.config import config_of
+from zmesh.rl.algorithm import Algorithm, config_of
 
 if TYPE_CHECKING:
     from zmesh.rl._types import EnvLike, TrainOptions

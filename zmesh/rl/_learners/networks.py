@@ -17,7 +17,7 @@ from zmesh.exceptions import ConfigError
 Array = np.ndarray[Any, Any]
 Layers = tuple[tuple[Array, Array], ...]  # ((weights, bias), ...)
 
-TANH, RELU = "tanh", "relu"
+TANH = "tanh"
 ADAM_BETA1, ADAM_BETA2, ADAM_EPSILON = 0.9, 0.999, 1e-5  # the epsilon is that of CleanRL's ppo.py
 
 

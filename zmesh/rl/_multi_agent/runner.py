@@ -1,5 +1,6 @@
 """The runner for multi-agent environments."""
 
+import functools
 from collections.abc import Mapping
 from math import isfinite
 from typing import Any
@@ -13,12 +14,18 @@ from zmesh.rl._learners.fragment import Episode
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.policy import check_masks
 from zmesh.rl._multi_agent.adapters import TurnBasedEnv, agent_spaces, possible_agents
-from zmesh.rl._multi_agent.env import MultiAgentEnv
 from zmesh.rl._multi_agent.team import MultiAgentFragment, StoredMapping, policy_spaces
 from zmesh.rl._multi_agent.trajectory import Step, Trajectory, take_fragment
 from zmesh.rl._multi_agent.turns import ALL, Turns
 from zmesh.rl._runner import EnvRunner
 from zmesh.rl.module import RLModule
+
+
+@functools.cache
+def _turn_taking_classes() -> tuple[type, ...]:
+    from zmesh.rl._multi_agent.env import MultiAgentEnv  # a stored config must load without gymnasium
+
+    return MultiAgentEnv, TurnBasedEnv
 
 
 class MultiAgentEnvRunner(EnvRunner):
@@ -155,7 +162,7 @@ class MultiAgentEnvRunner(EnvRunner):
             ended = turns.advance(rows, terminated, truncated)
         except EnvError as error:
             raise EnvError(f"{self._location(env_index)}: {error}") from None
-        if ALL not in terminated and not isinstance(self._envs[env_index], MultiAgentEnv | TurnBasedEnv):
+        if ALL not in terminated and not isinstance(self._envs[env_index], _turn_taking_classes()):
             skipped = actions.keys() - rows.keys() - ended.keys()
             if skipped and actions.keys() <= rewards.keys() & terminated.keys() and len(actions) > 1:
                 warn(
