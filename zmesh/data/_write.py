@@ -150,23 +150,14 @@ def write_files(
     """
     options = dict(options)
     mode, may_create_dir = options.pop("mode", "append"), options.pop("try_create_dir", True)
-    min_rows = options.pop("min_rows_per_file", None)
-    if min_rows is not None:
-        check_number("min_rows_per_file", min_rows)
-    max_rows = parse_optional_count("max_rows_per_file", options.pop("max_rows_per_file", None), 0)  # 0 is no limit
+    min_rows, max_rows = _parse_row_limits(
+        options.pop("min_rows_per_file", None), options.pop("max_rows_per_file", None)
+    )
     resources = {"concurrency": options.pop("concurrency", None), **(options.pop("ray_remote_args", None) or {})}
     filesystem, name_provider = options.pop("filesystem", None), options.pop("filename_provider", None)
     if mode not in MODES:
         raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}; got {mode!r}")
-    if min_rows is not None and max_rows is not None and min_rows > max_rows:
-        raise ValueError(f"min_rows_per_file={min_rows} is greater than max_rows_per_file={max_rows}")
-    if function is encode_parquet:
-        _check_spelling(options)
-    if function in (encode_parquet, encode_csv):
-        function = partial(_encode_with_options, function, options.pop(f"arrow_{ending}_args_fn", dict), options)
-        function(pa.table({}), io.BytesIO())  # raises for an invalid option now, before any task runs
-    elif options:
-        raise TypeError(f"unknown write option {next(iter(options))!r}")
+    function = _configured_encoder(function, ending, options)
     sink = FileSink(
         _absolute_path(path, filesystem),
         function,
@@ -196,6 +187,27 @@ def write_files(
     is_staged = mode == "overwrite" or name_provider is not None  # a provider's names may collide with existing files
     run = partial(_run_sink, dataset, folder, min_rows=min_rows, resources=resources)
     _write_all_or_none(run, sink, folder, root, mode, is_new=is_new, is_staged=is_staged)
+
+
+def _parse_row_limits(min_rows: Any, max_rows: Any) -> tuple[int | None, int | None]:
+    if min_rows is not None:
+        check_number("min_rows_per_file", min_rows)
+    max_rows = parse_optional_count("max_rows_per_file", max_rows, 0)  # 0 is no limit
+    if min_rows is not None and max_rows is not None and min_rows > max_rows:
+        raise ValueError(f"min_rows_per_file={min_rows} is greater than max_rows_per_file={max_rows}")
+    return min_rows, max_rows
+
+
+def _configured_encoder(function: Callable[..., None], ending: str, options: dict[str, Any]) -> Callable[..., None]:
+    """Bind the options that are not zmesh's own. Only the writers of Parquet and CSV accept any."""
+    if function is encode_parquet:
+        _check_spelling(options)
+    if function in (encode_parquet, encode_csv):
+        function = partial(_encode_with_options, function, options.pop(f"arrow_{ending}_args_fn", dict), options)
+        function(pa.table({}), io.BytesIO())  # raises for an invalid option now, before any task runs
+    elif options:
+        raise TypeError(f"unknown write option {next(iter(options))!r}")
+    return function
 
 
 def _write_all_or_none(
@@ -320,6 +332,11 @@ def _run_sink(
     results: list[dict[str, Any]] = [
         sink.receive(row) | {"where": block.origin} for block in outputs for row in block.table().to_pylist()
     ]
+    return _finish_files(source, sink, results)
+
+
+def _finish_files(source: DatasetLike, sink: FileSink, results: list[dict[str, Any]]) -> set[str]:
+    """Make the written files readable as one dataset, and return their paths."""
     paths = {result["path"] for result in results}
     if len(paths) < len(results):
         raise ValueError(

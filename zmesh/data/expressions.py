@@ -126,16 +126,10 @@ class Expr:
         if self._function is _choose:
             return _choose(values, column, step)
         if self._function is arithmetic.is_in:
-            values = [values[0], [_as_time(value, values[0]) for value in values[1]]]
-            values[1] = [value.as_py() if isinstance(value, pa.Scalar) else value for value in values[1]]
-        if self._function is arithmetic.fill_null and getattr(_type_of(values[0]), "tz", None):
-            times, fill_value = values
-            if (
-                isinstance(fill_value, Text | datetime.date)
-                and getattr(fill_value, "tzinfo", None) is None
-                and Text(fill_value) != "NaT"
-            ):
-                values = [times, temporal.parse_time(Text(fill_value), times.type).as_py()]
+            candidates = [_as_time(value, values[0]) for value in values[1]]
+            values = [values[0], [value.as_py() if isinstance(value, pa.Scalar) else value for value in candidates]]
+        if self._function is arithmetic.fill_null:
+            values = [values[0], _in_zone_of(values[0], values[1])]
         is_comparison = self._function in (*_range_predicates(), pc.not_equal)
         if is_comparison:
             values = [_as_time(*values), _as_time(*reversed(values))]
@@ -565,6 +559,15 @@ def _from_numpy_time(value: Any) -> Any:
     if isinstance(value, np.datetime64) and np.datetime_data(value.dtype)[0] in "YMWDhm":
         return value.item()
     return value.item() if isinstance(value, np.timedelta64) and np.datetime_data(value.dtype)[0] in "WDhm" else value
+
+
+def _in_zone_of(times: Any, value: Any) -> Any:
+    """If a column has a time zone, interpret a date, naive time or string in it. Return other values unchanged."""
+    if not getattr(_type_of(times), "tz", None) or not isinstance(value, Text | datetime.date):
+        return value
+    if getattr(value, "tzinfo", None) is not None or Text(value) == "NaT":
+        return value
+    return temporal.parse_time(Text(value), times.type).as_py()
 
 
 def _as_time(value: Any, other: object) -> Any:

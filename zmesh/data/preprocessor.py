@@ -104,7 +104,9 @@ class Preprocessor:
             data = to_batch(from_batch(data, "transform_batch"), batch_format, writable=True)
         result = getattr(self, _METHODS[batch_format])(data if batch_format == "pyarrow" else copy.deepcopy(data))
         is_built_in = type(self).__module__.startswith("zmesh.")
-        for name, dtype in result.dtypes.items() if is_built_in and batch_format == "pandas" else ():
+        if not is_built_in or batch_format != "pandas":
+            return result
+        for name, dtype in result.dtypes.items():
             if isinstance(getattr(dtype, "pyarrow_dtype", None), pa.FixedShapeTensorType):  # see `vector_column`
                 result[name] = list(column_to_numpy(result[name].array.__arrow_array__()).copy())
         return result

@@ -200,11 +200,14 @@ def fill_null(value: Any, filler: Any) -> Any:
     if _would_truncate(filler, value.type):
         zone = getattr(value.type, "tz", None)
         value = value.cast(pa.duration("us") if pa.types.is_duration(value.type) else pa.timestamp("us", zone))
-    replacement = (
-        operand(filler) if _is_arrow(filler) or isinstance(filler, int | float | Decimal | np.number) else None
-    )
-    if replacement is None or not (is_number(value.type) and is_number(replacement.type)):
-        return pc.fill_null(value, filler)
+    if _is_arrow(filler) or isinstance(filler, int | float | Decimal | np.number):
+        replacement = operand(filler)
+        if is_number(value.type) and is_number(replacement.type):
+            return _fill_numbers(value, replacement)
+    return pc.fill_null(value, filler)
+
+
+def _fill_numbers(value: Any, replacement: Any) -> Any:
     if isinstance(replacement, pa.Scalar):
         if pa.types.is_decimal(value.type) and replacement.is_valid and math.isfinite(replacement.as_py()):
             replacement = operand(Decimal(str(replacement.as_py())))
@@ -262,35 +265,47 @@ def is_in(value: Any, values: Sequence[Any]) -> Any:
         candidates = build_column(values, "values", "is_in")
         if candidates.type == kind:
             return pc.is_in(_column(value).storage, candidates.storage)
-    items = [item.item() if isinstance(item, np.number) else item for item in values]
-    for item in items if is_number(kind) else ():
-        if isinstance(item, str) and re.match(r"-?0[\dxX]|\+", item):  # Arrow would parse it, and lose the prefix
-            raise TypeError(f"is_in cannot compare {kind} with the string {item!r}: pass numbers, or cast the column")
     if pa.types.is_temporal(kind) or pa.types.is_boolean(kind):
         return pc.is_in(value, _representable(values, kind))
-    if not is_number(kind) or not all(item is None or type(item) in (int, float, Decimal) for item in items):
-        return pc.is_in(value, arrow_numpy.array(list(values)))
+    if is_number(kind):
+        items = [item.item() if isinstance(item, np.number) else item for item in values]
+        _refuse_prefixed_strings(items, kind)
+        if all(item is None or type(item) in (int, float, Decimal) for item in items):
+            return _is_in_numbers(value, items)
+    return pc.is_in(value, arrow_numpy.array(list(values)))
+
+
+def _refuse_prefixed_strings(items: Sequence[Any], kind: pa.DataType) -> None:
+    for item in items:
+        if isinstance(item, str) and re.match(r"-?0[\dxX]|\+", item):  # Arrow would parse it, and lose the prefix
+            raise TypeError(f"is_in cannot compare {kind} with the string {item!r}: pass numbers, or cast the column")
+
+
+def _is_in_numbers(value: Any, items: Sequence[Any]) -> Any:
     numbers = [item for item in items if item is not None]
-    if pa.types.is_floating(kind):
+    if pa.types.is_floating(value.type):
         numbers = [_in_precision_of(value, item) for item in numbers]
-        value, kind = _float64(value), pa.float64()
-        representable: list[Any] = [float(item) for item in numbers if not isinstance(item, int) or float(item) == item]
-        representable += [0.0, -0.0] if 0 in representable else []  # Arrow treats the two zeros as different values
-    elif pa.types.is_integer(kind):
-        limits = np.iinfo(arrow_numpy.DTYPES[kind.id])
-        representable = [
-            int(item)
-            for item in numbers
-            if math.isfinite(item) and item == int(item) and limits.min <= item <= limits.max
-        ]
-    else:
-        scaled = [Fraction(str(item)) * Fraction(10) ** kind.scale for item in numbers if math.isfinite(item)]
-        representable = [
-            Decimal(f"{item}e{-kind.scale}") for item in scaled if item % 1 == 0 and abs(item) < 10**kind.precision
-        ]
-    if None in items or pa.types.is_decimal(kind):
-        return pc.is_in(value, pa.array([*representable, *[None] * (None in items)], kind))
+        value = _float64(value)
+    kind = value.type
+    representable = _representable_numbers(numbers, kind)
+    if None in items:
+        return pc.is_in(value, pa.array([*representable, None], kind))
+    if pa.types.is_decimal(kind):
+        return pc.is_in(value, pa.array(representable, kind))
     return pc.is_in(value, arrow_numpy.array(np.array(representable, arrow_numpy.DTYPES[kind.id])))
+
+
+def _representable_numbers(numbers: Sequence[Any], kind: pa.DataType) -> list[Any]:
+    """Return those numbers that a value of float64, or of an integer or decimal type, can equal."""
+    if pa.types.is_floating(kind):
+        floats = [float(item) for item in numbers if not isinstance(item, int) or float(item) == item]
+        return [*floats, 0.0, -0.0] if 0 in floats else floats  # Arrow treats the two zeros as different values
+    finite = [item for item in numbers if math.isfinite(item)]
+    if pa.types.is_integer(kind):
+        limits = np.iinfo(arrow_numpy.DTYPES[kind.id])
+        return [int(item) for item in finite if item == int(item) and limits.min <= item <= limits.max]
+    scaled = [Fraction(str(item)) * Fraction(10) ** kind.scale for item in finite]
+    return [Decimal(f"{item}e{-kind.scale}") for item in scaled if item % 1 == 0 and abs(item) < 10**kind.precision]
 
 
 def _representable(values: Sequence[Any], kind: Any) -> Any:

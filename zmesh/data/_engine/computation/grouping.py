@@ -300,14 +300,15 @@ def aggregate_groups(table: Table, keys: Sequence[str], aggregates: Sequence[Any
         columns |= {aggregate.name: merged[aggregate.name] for aggregate in mergeable}
     for aggregate in aggregates:
         if aggregate.kind == "python":
-            results = _fold_groups(table, keys, aggregate)
-            has_dicts = any(isinstance(result, dict) for result in results)
-            columns[aggregate.name] = (
-                build_column(results, aggregate.name, "AggregateFn")
-                if has_dicts
-                else as_table(pl.DataFrame({"result": results}, strict=False))[0]
-            )
+            columns[aggregate.name] = _column_of_results(_fold_groups(table, keys, aggregate), aggregate.name)
     return pa.table({name: columns[name] for name in (*keys, *(aggregate.name for aggregate in aggregates))})
+
+
+def _column_of_results(results: list[Any], name: str) -> Any:
+    """Convert what an AggregateFn has returned for each group."""
+    if any(isinstance(result, dict) for result in results):
+        return build_column(results, name, "AggregateFn")
+    return as_table(pl.DataFrame({"result": results}, strict=False))[0]
 
 
 def _restore_collected(results: pa.Array, table: Table, aggregate: Any) -> pa.Array:

@@ -267,14 +267,7 @@ class Join:
         sides, keys = (query.empty, small)[order], [f"key{number}" for number in range(len(self.on))]
         outputs = self.outputs or self.layout(*(side.columns for side in sides))
         left_types, right_types = ([*map(side.schema.get, names)] for side, names in zip(sides, self.keys, strict=True))
-        if (
-            left_types != right_types
-            or any(kind is None or kind == pl.Null or kind.is_float() or kind.is_nested() for kind in left_types)
-            or any(pl.Struct in side.dtypes for side in sides)
-            or not all(
-                polars_types.is_plain_name(output.name) and output.source in sides[output.side] for output in outputs
-            )
-        ):
+        if left_types != right_types or _needs_conversion(sides, left_types, outputs):
             raise UnsupportedError  # `_Operands` converts these
         inputs = [dict(zip(keys, names, strict=True)) for names in self.keys]
         results = []
@@ -366,6 +359,17 @@ def _joined(left: Frame, right: Frame, keys: Sequence[str], how: str) -> Frame:
     return _lazy_join(left, right, keys, how).collect()  # twice as fast as DataFrame.join
 
 
+def _needs_conversion(sides: Sequence[Frame], key_types: Sequence[Any], outputs: Sequence[Output]) -> bool:
+    """Return whether polars cannot join two frames as they are."""
+    if any(kind is None or kind == pl.Null or kind.is_float() or kind.is_nested() for kind in key_types):
+        return True
+    if any(pl.Struct in side.dtypes for side in sides):
+        return True
+    return not all(
+        polars_types.is_plain_name(output.name) and output.source in sides[output.side] for output in outputs
+    )
+
+
 def _lazy_join(left: Frame, right: Frame, keys: Sequence[str], how: str) -> Any:
     """Return the lazy join of two frames. Its order is deterministic, because another task may resume within it."""
     is_filter = how in ("semi", "anti")
@@ -376,9 +380,9 @@ def _lazy_join(left: Frame, right: Frame, keys: Sequence[str], how: str) -> Any:
 def _streamed(query: Any) -> Iterator[Any]:
     """Yield a lazy frame in one or more batches, so that a reducing step never holds all of its rows."""
     batch = None
-    for batch in query.collect_batches(chunk_size=STREAMED_ROWS) if hasattr(query, "collect_batches") else ():
+    for batch in query.collect_batches(chunk_size=STREAMED_ROWS):
         yield batch
-    if batch is None:  # there are no rows, or this version of polars lacks `collect_batches`
+    if batch is None:  # there are no rows
         yield query.collect()
 
 

@@ -73,7 +73,9 @@ def without_unordered_categories(table: Table) -> Table:
 
 def reject_objects(table: Table | Frame, names: Sequence[str]) -> None:
     """Raise a TypeError if one of these columns has objects: polars sees only their pickles."""
-    for field in table.schema if isinstance(table, pa.Table) else ():
+    if not isinstance(table, pa.Table):
+        return
+    for field in table.schema:
         if field.name in names and isinstance(column(table, field.name).type, blocks.Objects):
             raise TypeError(
                 f"the column {field.name!r} holds Python objects; first convert them to numbers or strings with map"

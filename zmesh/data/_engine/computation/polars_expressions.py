@@ -126,9 +126,13 @@ def _translate(node: Expr, parts: list[Any], schema: pa.Schema) -> Any:
     connect: Any = {pc.and_kleene: operator.and_, pc.or_kleene: operator.or_, pc.invert: operator.invert}.get(function)
     if connect is not None:
         return _Term(connect(*(_as(part, pa.bool_()) for part in parts)), pa.bool_())
-    first, *others = parts
-    _require(isinstance(first, _Term))
-    value, kind = first.expression, first.kind
+    _require(isinstance(parts[0], _Term))
+    return _apply_to_term(function, parts[0], parts[1:])
+
+
+def _apply_to_term(function: Any, first: _Term, others: list[Any]) -> _Term:
+    """Translate a function whose first argument reads columns."""
+    value, kind, inner = first.expression, first.kind, getattr(function, "func", None)
     if function in (pc.is_null, pc.is_valid):
         return _Term(value.is_null() if function is pc.is_null else value.is_not_null(), pa.bool_())
     if function is arithmetic.fill_null and not isinstance(others[0], _Term):
@@ -142,7 +146,7 @@ def _translate(node: Expr, parts: list[Any], schema: pa.Schema) -> Any:
         _require(pa.types.is_floating(kind) or (pa.types.is_integer(kind) and kind.bit_width < 64))
         return _Term(value.cast(pl.Float64), pa.float64())
     _require(getattr(function, "__name__", "") in arithmetic.COMPARISONS)
-    return _Term(_compare(arithmetic.COMPARISONS[function.__name__], *parts), pa.bool_())
+    return _Term(_compare(arithmetic.COMPARISONS[function.__name__], first, *others), pa.bool_())
 
 
 def _is_exact(kind: pa.DataType) -> bool:
@@ -204,19 +208,29 @@ def _literal(value: Any, kind: pa.DataType) -> Any:
 def _call_method(function: Callable[..., Any], term: _Term, arguments: Sequence[Any]) -> _Term:
     if term.kind == pa.date32() and function in (pc.year, pc.month, pc.day) and not arguments:
         return _Term(getattr(term.expression.dt, function.__name__)().cast(pl.Int64), pa.int64())
+    if _is_time(term.kind):
+        return _call_time_method(function, term, arguments)
+    _require(term.kind == pa.string())
+    return _call_string_method(function, term, arguments)
+
+
+def _call_time_method(function: Callable[..., Any], term: _Term, arguments: Sequence[Any]) -> _Term:
     name = getattr(function, "__name__", "")
-    if _is_time(term.kind) and name in _TIME_PARTS and function is getattr(pc, name) and not arguments:
+    if name in _TIME_PARTS and function is getattr(pc, name) and not arguments:
         return _Term(getattr(term.expression.dt, name)().cast(pl.Int64), pa.int64())
-    if _is_time(term.kind) and getattr(function, "func", None) is temporal.round_time:
-        _require(getattr(function, "args", ()) == ("floor",) and len(arguments) == 1 and arguments[0] in _TIME_UNITS)
-        return _Term(term.expression.dt.truncate(f"1{arguments[0][0]}"), term.kind)
-    if term.kind == pa.string() and function in (pc.utf8_length, pc.binary_length) and not arguments:
-        text = term.expression.str
+    _require(getattr(function, "func", None) is temporal.round_time and getattr(function, "args", ()) == ("floor",))
+    _require(len(arguments) == 1 and arguments[0] in _TIME_UNITS)
+    return _Term(term.expression.dt.truncate(f"1{arguments[0][0]}"), term.kind)
+
+
+def _call_string_method(function: Callable[..., Any], term: _Term, arguments: Sequence[Any]) -> _Term:
+    text = term.expression.str
+    if function in (pc.utf8_length, pc.binary_length) and not arguments:
         return _Term((text.len_chars() if function is pc.utf8_length else text.len_bytes()).cast(pl.Int32), pa.int32())
-    if term.kind == pa.string() and function is pc.replace_substring_regex and len(arguments) == 2:
+    if function is pc.replace_substring_regex and len(arguments) == 2:
         return _replace_prefix(term, *(_literal(argument, pa.string()) for argument in arguments))
-    _require(term.kind == pa.string() and len(arguments) == 1)
-    text, pattern = term.expression.str, _literal(arguments[0], pa.string())
+    _require(len(arguments) == 1)
+    pattern = _literal(arguments[0], pa.string())
     if function in (pc.starts_with, pc.ends_with):
         return _Term(getattr(text, function.__name__)(pattern), pa.bool_())
     is_literal = function is pc.match_substring

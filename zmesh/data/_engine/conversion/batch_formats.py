@@ -40,34 +40,46 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False, 
     if batch_format in ("pyarrow", None):
         return with_structs(table)
     if batch_format == "pandas":
-        require("Conversion to a DataFrame", "pandas")
-        import pandas
-
-        columns = {name: table[name] for name in table.column_names}
-        custom_columns = {}
-        for name, column in columns.items():
-            if packs_tensors and isinstance(column.type, pa.FixedShapeTensorType) and not column.null_count:
-                custom_columns[name] = pandas.arrays.ArrowExtensionArray(column)
-            elif is_tensor_or_object(column.type) or _is_nested(column.type):
-                custom_columns[name] = list(column_to_numpy(column))
-            elif pa.types.is_nested(column.type):  # keep integers with nulls exact within lists and dicts
-                custom_columns[name] = single_chunk(column).to_pandas(integer_object_nulls=True).tolist()
-            elif pa.types.is_dictionary(column.type) and isinstance(column.type.value_type, pa.BaseExtensionType):
-                custom_columns[name] = _categorical(single_chunk(column))
-        frame = table.drop_columns(list(custom_columns)).to_pandas(split_blocks=writable)
-        for name, column in columns.items():
-            if column.null_count and pa.types.is_integer(column.type):  # float64 would round large integers
-                kind = f"{'U' * pa.types.is_unsigned_integer(column.type)}Int{column.type.bit_width}"
-                frame[name] = pandas.api.types.pandas_dtype(kind).__from_arrow__(column)
-        if writable:
-            frame = frame.copy()
-        for index, name in enumerate(columns):
-            if name in custom_columns:
-                dtype = object if isinstance(custom_columns[name], list) else None
-                frame.insert(index, name, pandas.Series(custom_columns[name], index=frame.index, dtype=dtype))
-        return frame
+        return _to_dataframe(table, writable=writable, packs_tensors=packs_tensors)
     arrays = {name: column_to_numpy(table[name]) for name in table.column_names}
     return {name: array.copy() if writable and not array.flags.writeable else array for name, array in arrays.items()}
+
+
+def _to_dataframe(table: Table, *, writable: bool, packs_tensors: bool) -> Any:
+    require("Conversion to a DataFrame", "pandas")
+    import pandas
+
+    columns = {name: table[name] for name in table.column_names}
+    custom_columns = {
+        name: cells for name, column in columns.items() if (cells := _custom_cells(column, packs_tensors)) is not None
+    }
+    frame = table.drop_columns(list(custom_columns)).to_pandas(split_blocks=writable)
+    for name, column in columns.items():
+        if column.null_count and pa.types.is_integer(column.type):  # float64 would round large integers
+            kind = f"{'U' * pa.types.is_unsigned_integer(column.type)}Int{column.type.bit_width}"
+            frame[name] = pandas.api.types.pandas_dtype(kind).__from_arrow__(column)
+    if writable:
+        frame = frame.copy()
+    for index, name in enumerate(columns):
+        if name in custom_columns:
+            dtype = object if isinstance(custom_columns[name], list) else None
+            frame.insert(index, name, pandas.Series(custom_columns[name], index=frame.index, dtype=dtype))
+    return frame
+
+
+def _custom_cells(column: Any, packs_tensors: bool) -> Any:
+    """Return the values of a column for a DataFrame, or None if Arrow's own conversion is right."""
+    import pandas
+
+    if packs_tensors and isinstance(column.type, pa.FixedShapeTensorType) and not column.null_count:
+        return pandas.arrays.ArrowExtensionArray(column)
+    if is_tensor_or_object(column.type) or _is_nested(column.type):
+        return list(column_to_numpy(column))
+    if pa.types.is_nested(column.type):  # keep integers with nulls exact within lists and dicts
+        return single_chunk(column).to_pandas(integer_object_nulls=True).tolist()
+    if pa.types.is_dictionary(column.type) and isinstance(column.type.value_type, pa.BaseExtensionType):
+        return _categorical(single_chunk(column))
+    return None
 
 
 def _categorical(array: pa.DictionaryArray) -> Any:

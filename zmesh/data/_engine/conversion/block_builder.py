@@ -165,11 +165,7 @@ def build_column(values: Any, name: str, caller: str) -> Column:
 
 def _from_list(values: list[Any], name: str, caller: str) -> Column:
     """Infer the type of a column from its Python values, and convert them without losing any."""
-    types = set(map(type, values))
-    if tensors := set(filter(_is_tensor, types)):
-        values = [to_numpy(value) if type(value) in tensors else value for value in values]
-    if "numpy.ma" in sys.modules and any(issubclass(kind, np.ma.MaskedArray) for kind in types):
-        values = [_unmasked(value, name, caller) if is_masked(value) else value for value in values]
+    values = _without_tensors_and_masks(values, name, caller)
     first = next((value for value in values if value is not None), None)
     if isinstance(first, np.ndarray):
         if any(isinstance(value, NestedList) for value in values):
@@ -179,39 +175,61 @@ def _from_list(values: list[Any], name: str, caller: str) -> Column:
     if type(first) is datetime.date and any(isinstance(value, datetime.datetime) for value in values):
         raise SchemaError(f"{caller}: the column {name!r} cannot hold date and datetime")  # Arrow would drop the times
     try:
-        if isinstance(first, np.datetime64 | np.timedelta64):
-            missing = np.array("NaT", first.dtype)[()]
-            times = [missing if value is None else type(first)(value) for value in values]
-            return _from_vector(_in_finest_unit(times))
-        if type(first).__module__.startswith("pandas") and type(first).__name__ in ("Period", "Interval"):
-            return pa.array(sys.modules["pandas"].array(values))
-        if _contains_dict(first):
-            inferred = pa.infer_type(values)
-            if _has_uneven_keys(values, inferred):
-                return _dict_column(values, inferred)  # avoids building a struct with a field for every key
-        if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
-            return pa.array(sys.modules["pandas"].Series(values))  # Arrow would drop the nanoseconds
+        if (column := _from_special_values(values, first)) is not None:
+            return column
         array = arrow_numpy.array(values)
     except (pa.ArrowException, OverflowError, TypeError, ValueError) as error:
-        kinds = {type(value) for value in values if value is not None}
-        if kinds == {int} and all(0 <= value < 2**64 for value in values if value is not None):
-            return pa.array(values, pa.uint64())
-        if len(kinds) > 1 and _has_nan(values):  # pandas marks a missing string with NaN
-            return build_column(_nan_to_none(values), name, caller)
-        if len(kinds) > 1 and all(issubclass(kind, SCALARS) for kind in kinds):
-            names = " and ".join(sorted(kind.__name__ for kind in kinds))
-            raise SchemaError(f"{caller}: the column {name!r} cannot hold {names}: {error}") from None
-        return object_column(values)
+        return _from_refused_values(values, name, caller, error)
     if _needs_objects(values, array.type):
         return object_column(values)
     if not _contains_dict(first) and _has_uneven_keys(values, array.type):
         return _dict_column(values, array.type)
     mixture = _describe_coercion(values, array.type)
-    if mixture and _has_nan(values):
+    if not mixture:
+        return array
+    if _has_nan(values):
         return build_column(_nan_to_none(values), name, caller)
-    if mixture:
-        raise SchemaError(f"{caller}: the column {name!r} cannot hold {mixture}: convert the values to one type")
-    return array
+    raise SchemaError(f"{caller}: the column {name!r} cannot hold {mixture}: convert the values to one type")
+
+
+def _without_tensors_and_masks(values: list[Any], name: str, caller: str) -> list[Any]:
+    types = set(map(type, values))
+    if tensors := set(filter(_is_tensor, types)):
+        values = [to_numpy(value) if type(value) in tensors else value for value in values]
+    if "numpy.ma" in sys.modules and any(issubclass(kind, np.ma.MaskedArray) for kind in types):
+        values = [_unmasked(value, name, caller) if is_masked(value) else value for value in values]
+    return values
+
+
+def _from_special_values(values: list[Any], first: Any) -> Column | None:
+    """Convert values that Arrow's inference handles badly, or return None. `first` is the first that is not None."""
+    if isinstance(first, np.datetime64 | np.timedelta64):
+        missing = np.array("NaT", first.dtype)[()]
+        times = [missing if value is None else type(first)(value) for value in values]
+        return _from_vector(_in_finest_unit(times))
+    is_of_pandas = type(first).__module__.startswith("pandas")
+    if is_of_pandas and type(first).__name__ in ("Period", "Interval"):
+        return pa.array(sys.modules["pandas"].array(values))
+    if _contains_dict(first):
+        inferred = pa.infer_type(values)
+        if _has_uneven_keys(values, inferred):
+            return _dict_column(values, inferred)  # avoids building a struct with a field for every key
+    if is_of_pandas and any(map(_nanoseconds, values)):
+        return pa.array(sys.modules["pandas"].Series(values))  # Arrow would drop the nanoseconds
+    return None
+
+
+def _from_refused_values(values: list[Any], name: str, caller: str, error: Exception) -> Column:
+    """Convert values for which Arrow has raised `error`."""
+    kinds = {type(value) for value in values if value is not None}
+    if kinds == {int} and all(0 <= value < 2**64 for value in values if value is not None):
+        return pa.array(values, pa.uint64())
+    if len(kinds) > 1 and _has_nan(values):  # pandas marks a missing string with NaN
+        return build_column(_nan_to_none(values), name, caller)
+    if len(kinds) > 1 and all(issubclass(kind, SCALARS) for kind in kinds):
+        names = " and ".join(sorted(kind.__name__ for kind in kinds))
+        raise SchemaError(f"{caller}: the column {name!r} cannot hold {names}: {error}") from None
+    return object_column(values)
 
 
 def _is_foreign_array(cls: type) -> bool:

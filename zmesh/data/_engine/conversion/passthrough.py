@@ -124,7 +124,9 @@ class BatchInput:
     def to_table(self, batch: Any, caller: str) -> Table:
         """Convert a batch that the function has returned."""
         table = from_batch(batch, caller, self._restore)
-        for field in self.table.schema if self._format in ("pyarrow", None) else ():
+        if self._format not in ("pyarrow", None):
+            return table
+        for field in self.table.schema:
             index = table.schema.get_field_index(field.name) if isinstance(field.type, blocks.Dicts) else -1
             if index >= 0 and table[index].equals(self.batch[field.name]):
                 table = table.set_column(index, field.name, self.table[field.name])

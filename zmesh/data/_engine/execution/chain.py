@@ -12,7 +12,6 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -253,9 +252,7 @@ def run_chain(
                     outputs.append(store(last))
                 last = blocks.compact(table)
         except Exception as error:
-            for name in missing_columns.unseen(diagnostics.columns):
-                with suppress(AttributeError):  # it may be a frozen dataclass
-                    error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
+            missing_columns.add_notes(error, diagnostics.columns)
             raise
         finally:
             cutoff, source.cutoff = source.cutoff, None  # a cycle would keep the input alive
@@ -301,24 +298,22 @@ def _apply_steps(
     for number in range(len(steps))[indices.start : indices.stop]:
         step, previous = steps[number], steps[number - 1] if number else None
         takes_blocks = step.gathers or (gathers_after(previous, step) and rows_max is None)
-        if previous is None and task.has_batches:
-            stream = (batch for table in source for batch in source.gathered([table]))
+        if previous is None:
+            stream = _input_of_first_step(
+                source, steps, task, takes_blocks=takes_blocks, is_limited=rows_max is not None
+            )
         elif takes_blocks:
             stream = source.gathered(stream)
-        elif previous is None and rows_max is None and not any(other.is_udf for other in steps):
-            stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, task.block_bytes))
         if cutoff is not None and (takes_blocks or step.is_udf):
             gates.append(Gate(cutoff, number, task.start, takes_groups=step.is_divisible and not step.rows_per_call))
-            if isinstance(step, UdfStep) and step.is_divisible:
-                step = replace(step, gate=gates[-1])
-            else:
-                stream = gates[-1].tables(computed(stream))
+            step, stream = _behind_gate(gates[-1], step, stream)
         if step.groups:
             stream = _coalesce_queries(stream, task.block_bytes)
         if step.fills:
             stream = missing_columns.fill(computed(stream), step, number)
         stream = step.run(stream, task)
-        task = replace(task, is_shifted=True) if step.shifts and number < len(steps) - 1 else task
+        if step.shifts and number < len(steps) - 1:
+            task = replace(task, is_shifted=True)
     stream = map(kernels.as_table, computed(stream))
     if not (len(steps) - 1 in indices and steps[-1].whole):
         stream = source.gathered(stream if rows_max is None else _limit(stream, rows_max, source))
@@ -326,6 +321,25 @@ def _apply_steps(
         gates.append(Gate(cutoff, len(steps), 0))
         stream = gates[-1].tables(stream)
     return iter(stream)
+
+
+def _input_of_first_step(
+    source: _ChainInput, steps: Sequence[Step], task: TaskContext, *, takes_blocks: bool, is_limited: bool
+) -> Iterable[Any]:
+    if task.has_batches:
+        return (batch for table in source for batch in source.gathered([table]))
+    if takes_blocks:
+        return source.gathered(source)
+    if is_limited or any(step.is_udf for step in steps):
+        return source
+    return coalesce_tables(source, min(SMALL_TABLE_BYTES, task.block_bytes))
+
+
+def _behind_gate(gate: Gate, step: Step, stream: Iterable[Any]) -> tuple[Step, Iterable[Any]]:
+    """Return a step and its input, one of which passes through the gate."""
+    if isinstance(step, UdfStep) and step.is_divisible:
+        return replace(step, gate=gate), stream
+    return step, gate.tables(computed(stream))
 
 
 def coalesce_tables(tables: Iterable[Table | Frame], target_bytes: int) -> Iterator[Table | Frame]:

@@ -4,7 +4,7 @@ import functools
 import itertools
 import sys
 from collections import deque
-from collections.abc import Container, Generator, Iterable, Iterator
+from collections.abc import Container, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
@@ -153,30 +153,37 @@ def _execute(
     elif isinstance(node, Limit):
         yield from _execute_limit(node, settings)
     else:
-        source, chains = fuse(node, settings.cpus)
-        _choose_modules(source, chains, settings)
-        sizes = _size_hints(chains, settings, allow_few_blocks)
-        if isinstance(source, Read) and source.guess is not None and rows_max is None and not has_udf_expression(node):
-            speculated = _run_speculatively(source, chains, settings, sizes, retains_blocks or allow_few_blocks)
-            if speculated is not None:
-                while speculated:
-                    yield speculated.popleft()
-                return
-        chains = _with_common_types(source, chains, settings, sizes)
-        pieces = _source_pieces(source, settings, sizes)
-        if isinstance(source, Read) and chains[0].resources.pool is not None:
-            actors = chains[0].resources.parallelism(settings.cpus)
-            first_pieces = list(itertools.islice(pieces, actors))
-            pieces = itertools.chain(first_pieces, pieces)
-            if len(first_pieces) < actors and not chains[0].steps[0].gathers:  # too few pieces for the actors
-                chains = [Chain((), Resources()), *chains]  # read in tasks first, because blocks can be split
-        if not any(chain.steps for chain in chains):
-            for piece in pieces:  # a piece that is already a block needs no task
-                if piece.load is not pass_through or len(piece.blocks) != 1:
-                    pieces = itertools.chain([piece], pieces)
-                    break
-                yield piece.blocks[0]
-        yield from _run_chains(pieces, chains, settings, rows_max, source if isinstance(source, Read) else None)
+        yield from _execute_fused(node, settings, rows_max, allow_few_blocks, retains_blocks)
+
+
+def _execute_fused(
+    node: Node, settings: RunSettings, rows_max: int | None, allow_few_blocks: bool, retains_blocks: bool
+) -> Generator[Block]:
+    """Execute a source and the steps that follow it, as chains."""
+    source, chains = fuse(node, settings.cpus)
+    _choose_modules(source, chains, settings)
+    sizes = _size_hints(chains, settings, allow_few_blocks)
+    if isinstance(source, Read) and source.guess is not None and rows_max is None and not has_udf_expression(node):
+        speculated = _run_speculatively(source, chains, settings, sizes, retains_blocks or allow_few_blocks)
+        if speculated is not None:
+            while speculated:
+                yield speculated.popleft()
+            return
+    chains = _with_common_types(source, chains, settings, sizes)
+    pieces = _source_pieces(source, settings, sizes)
+    if isinstance(source, Read) and chains[0].resources.pool is not None:
+        actors = chains[0].resources.parallelism(settings.cpus)
+        first_pieces = list(itertools.islice(pieces, actors))
+        pieces = itertools.chain(first_pieces, pieces)
+        if len(first_pieces) < actors and not chains[0].steps[0].gathers:  # too few pieces for the actors
+            chains = [Chain((), Resources()), *chains]  # read in tasks first, because blocks can be split
+    if not any(chain.steps for chain in chains):
+        for piece in pieces:  # a piece that is already a block needs no task
+            if piece.load is not pass_through or len(piece.blocks) != 1:
+                pieces = itertools.chain([piece], pieces)
+                break
+            yield piece.blocks[0]
+    yield from _run_chains(pieces, chains, settings, rows_max, source if isinstance(source, Read) else None)
 
 
 def _choose_modules(source: Node, chains: list[Chain], settings: RunSettings) -> None:
@@ -249,44 +256,57 @@ def _known_schemas(node: Node, settings: RunSettings, sizes: SizeHints) -> list[
 def _size_hints(chains: list[Chain], settings: RunSettings, allow_few_blocks: bool) -> SizeHints:
     """Return how the source of these chains should be split into pieces."""
     steps = [step for chain in chains for step in chain.steps]
-    min_pieces = 1
-    if any(step.is_udf for step in steps) or not allow_few_blocks:
-        cpus = settings.task_cpus_max() if any(step.is_udf for step in steps) else settings.cpus
-        counts = [chain.resources.parallelism(settings.cpus if chain.resources.pool else cpus) for chain in chains]
-        min_pieces = max(settings.readers, *counts)
-        # With twice as many pieces, a downstream stage or consumer can process the first half of the rows while the
-        # second is computed. It also leaves a block queued for each reader, which reveals if that reader dies.
-        min_pieces *= 2 if len(chains) > 1 or settings.is_followed else 1
-    max_bytes = min(LARGE_PIECE_BYTES, settings.block_bytes)
     is_relational = allow_few_blocks and not any(step.is_udf for step in steps)
-    prefers_large = any(step.whole for step in steps) or (allow_few_blocks and not steps)
-    prefers_large |= is_relational and any(step.groups for step in steps)
-    batch_rows = next((chain.min_rows for chain in chains if chain.min_rows), 1)
-    sees_blocks = any(step.gathers for step in steps) or not (steps or settings.readers)
-    # A function without a batch size must get the same batches whether the dataset is counted, taken or written.
-    whole_block_udfs = [step for step in steps if step.is_udf and step.gathers]
-    target_bytes = (
-        max_bytes
-        if prefers_large and not whole_block_udfs
-        else min(REDUCED_PIECE_BYTES if is_relational else PIECE_BYTES, max_bytes)
-    )
-    batches_bytes = target_bytes if whole_block_udfs and chains[0].steps and whole_block_udfs[0] is steps[0] else 0
-    if batches_bytes and len(whole_block_udfs) == 1 and prefers_large:
-        batches_bytes = max_bytes
-    elif batches_bytes and steps[-1].reduces and not any(step.is_udf for step in steps[1:]):
-        batches_bytes = min(REDUCED_PIECE_BYTES, max_bytes)
+    max_bytes = min(LARGE_PIECE_BYTES, settings.block_bytes)
+    target_bytes, batches_bytes = _piece_bytes(chains, is_relational)
     pool_sizes = [chain.resources.pool[0] for chain in chains if chain.resources.pool and chain.steps[0].gathers]
     return SizeHints(
-        settings.cpus,
-        target_bytes,
-        max_bytes,
-        batch_rows,
-        min_pieces,
-        sees_blocks,
-        batches_bytes,
-        max(pool_sizes, default=1),
-        min(PIECE_BYTES, max_bytes) if is_relational else 0,
+        cpus=settings.cpus,
+        target_bytes=min(target_bytes, max_bytes),
+        max_bytes=max_bytes,
+        batch=next((chain.min_rows for chain in chains if chain.min_rows), 1),
+        min_pieces=1 if is_relational else _min_pieces(chains, settings),
+        sees_blocks=any(step.gathers for step in steps) or not (steps or settings.readers),
+        batches_bytes=min(batches_bytes, max_bytes),
+        actors=max(pool_sizes, default=1),
+        min_bytes=min(PIECE_BYTES, max_bytes) if is_relational else 0,
     )
+
+
+def _min_pieces(chains: list[Chain], settings: RunSettings) -> int:
+    """Return how many pieces keep all workers and readers busy."""
+    has_udf = any(step.is_udf for chain in chains for step in chain.steps)
+    cpus = settings.task_cpus_max() if has_udf else settings.cpus
+    counts = [chain.resources.parallelism(settings.cpus if chain.resources.pool else cpus) for chain in chains]
+    count = max(settings.readers, *counts)
+    # With twice as many pieces, a downstream stage or consumer can process the first half of the rows while the
+    # second is computed. It also leaves a block queued for each reader, which reveals if that reader dies.
+    return 2 * count if len(chains) > 1 or settings.is_followed else count
+
+
+def _piece_bytes(chains: list[Chain], is_relational: bool) -> tuple[int, int]:
+    """Return `target_bytes` and `batches_bytes` of SizeHints, before the limit on the size of a block."""
+    steps = [step for chain in chains for step in chain.steps]
+    prefers_large = any(step.whole for step in steps)
+    if is_relational:
+        if prefers_large or not steps or any(step.groups for step in steps):
+            return LARGE_PIECE_BYTES, 0
+        return REDUCED_PIECE_BYTES, 0
+    # A function without a batch size must get the same batches whether the dataset is counted, taken or written.
+    if any(step.is_udf and step.gathers for step in steps):
+        return PIECE_BYTES, _batches_bytes(steps, prefers_large) if chains[0].steps else 0
+    return LARGE_PIECE_BYTES if prefers_large else PIECE_BYTES, 0
+
+
+def _batches_bytes(steps: Sequence[Step], prefers_large: bool) -> int:
+    first, *others = steps
+    if not (first.is_udf and first.gathers):
+        return 0
+    if prefers_large and not any(step.is_udf and step.gathers for step in others):
+        return LARGE_PIECE_BYTES
+    if steps[-1].reduces and not any(step.is_udf for step in others):
+        return REDUCED_PIECE_BYTES
+    return PIECE_BYTES
 
 
 def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Iterator[Piece]:

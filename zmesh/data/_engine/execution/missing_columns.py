@@ -5,6 +5,7 @@ the driver withholds all output until some task has seen the column.
 """
 
 from collections.abc import Container, Iterable, Iterator
+from contextlib import suppress
 
 import pyarrow as pa
 
@@ -18,13 +19,23 @@ from zmesh.data._engine.tables import blocks
 def fill(tables: Iterable[Table | Frame], step: Step, number: int) -> Iterator[Table | Frame]:
     """Yield tables that have the columns that a step needs. `number` is its position in the chain."""
     for table in tables:
+        if table.shape == (0, 0):
+            yield table
+            continue
         present = blocks.column_names(table)
-        for name in step.fills if table.shape != (0, 0) else ():
+        for name in step.fills:
             if name not in present:
                 table = kernels.as_table(table).append_column(name, pa.nulls(len(table)))
             if step.verifies and column_reports().get((number, name), ()) is not None:
                 column_reports()[number, name] = None if name in present else present
         yield table
+
+
+def add_notes(error: Exception, reports: ColumnReports) -> None:
+    """Name the columns that were read as null, since that may have caused an error."""
+    for name in unseen(reports):
+        with suppress(AttributeError):  # it may be a frozen dataclass
+            error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
 
 
 def unseen(reports: ColumnReports) -> list[str]:

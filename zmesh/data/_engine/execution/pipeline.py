@@ -259,50 +259,56 @@ class Pipeline:
             calls = api.wait(calls, num_returns=len(calls), timeout=0)[0]
         for ref in calls:
             block_ref, assignment = self._calls[ref]
-            try:
-                result: TaskResult = api.get(ref)
-            except Exception as error:
-                # If the class of a user's exception cannot be subclassed, it arrives without being a TaskError.
-                is_user_error = not isinstance(error, MeshError) and isinstance(error.__cause__, RemoteTraceback)
-                if not (is_user_error or isinstance(error, TaskError)):
-                    if isinstance(error, ActorError | StoreFullError | WorkerDiedError):
-                        name, origin = self._chains[assignment.stage].name, self._file_of(assignment)
-                        error.add_note(f"zmesh.data: while running {name}{origin and f' for {origin}'}")
-                    raise
-                if self._settings.errors_left == 0 or not self._may_skip:
-                    raise
-                self._settings.errors_left -= 1
-                entry: SkippedRecord = {"file": self._file_of(assignment), "row": None, "text": str(error)}
-                empty = concat_tables([])
-                result = TaskResult([Block(api.put(empty), 0, 0, empty.schema)], None, 0.0, [(None, entry)])
+            result = self._result_of(ref, assignment)
             del self._calls[ref]
             self._finished_source_tasks += not (assignment.stage or assignment.handover)
             self._workers[assignment.stage].done(ref, result)
             check_divisions(self._divisions, result)
             self._columns[assignment.stage].add(result.columns)
             for row, record in result.skipped:
-                self._settings.report.skipped[id(self), assignment.stage, assignment.number, row, *record.values()] = (
-                    record
-                )
-            inputs = [
-                part for item in assignment.items for part in ((item,) if isinstance(item, Block) else item.blocks)
-            ]
-            origins = {block.origin for block in inputs} or {assignment.items[0].origin or self._source_name}
-            lineage_refs, origin = lineage_refs_of(inputs), origins.pop() if len(origins) == 1 else ""
-            outputs = [
-                replace(output, ref=output.ref or block_ref, lineage_refs=lineage_refs, origin=origin)
-                for output in result.blocks
-            ]
-            leftovers = [
-                replace(leftover, blocks=[replace(block, origin=origin) for block in leftover.blocks])
-                for leftover in result.leftovers
-            ]
-            handover = None
-            if leftovers and assignment.handover is None:
-                steps = self._chains[assignment.stage].steps
-                handover = Handover(steps, result.files, self._settings.block_bytes, assignment.part + 1)
-            finished = self._scheduler.done(assignment, outputs, result.rest, leftovers, handover)
-            self._stats[assignment.stage].add(result, finished)
+                key = id(self), assignment.stage, assignment.number, row, *record.values()
+                self._settings.report.skipped[key] = record
+            self._pass_on(assignment, result, block_ref)
+
+    def _result_of(self, ref: Any, assignment: Assignment) -> TaskResult:
+        """Return the result of a finished task. It has no rows if user code has failed and that may be skipped."""
+        try:
+            result: TaskResult = api.get(ref)
+        except Exception as error:
+            # If the class of a user's exception cannot be subclassed, it arrives without being a TaskError.
+            is_user_error = not isinstance(error, MeshError) and isinstance(error.__cause__, RemoteTraceback)
+            if not (is_user_error or isinstance(error, TaskError)):
+                if isinstance(error, ActorError | StoreFullError | WorkerDiedError):
+                    name, origin = self._chains[assignment.stage].name, self._file_of(assignment)
+                    error.add_note(f"zmesh.data: while running {name}{origin and f' for {origin}'}")
+                raise
+            if self._settings.errors_left == 0 or not self._may_skip:
+                raise
+            self._settings.errors_left -= 1
+            entry: SkippedRecord = {"file": self._file_of(assignment), "row": None, "text": str(error)}
+            empty = concat_tables([])
+            return TaskResult([Block(api.put(empty), 0, 0, empty.schema)], None, 0.0, [(None, entry)])
+        return result
+
+    def _pass_on(self, assignment: Assignment, result: TaskResult, block_ref: Any) -> None:
+        """Give the scheduler a task's blocks, with their lineage and origin. `block_ref` holds the last one."""
+        inputs = [part for item in assignment.items for part in ((item,) if isinstance(item, Block) else item.blocks)]
+        origins = {block.origin for block in inputs} or {assignment.items[0].origin or self._source_name}
+        lineage_refs, origin = lineage_refs_of(inputs), origins.pop() if len(origins) == 1 else ""
+        outputs = [
+            replace(output, ref=output.ref or block_ref, lineage_refs=lineage_refs, origin=origin)
+            for output in result.blocks
+        ]
+        leftovers = [
+            replace(leftover, blocks=[replace(block, origin=origin) for block in leftover.blocks])
+            for leftover in result.leftovers
+        ]
+        handover = None
+        if leftovers and assignment.handover is None:
+            steps = self._chains[assignment.stage].steps
+            handover = Handover(steps, result.files, self._settings.block_bytes, assignment.part + 1)
+        finished = self._scheduler.done(assignment, outputs, result.rest, leftovers, handover)
+        self._stats[assignment.stage].add(result, finished)
 
     def _file_of(self, assignment: Assignment) -> str:
         """Return the file or other origin of a task's input, or "" if only the name of the source is known."""

@@ -158,9 +158,7 @@ def detect(file: File, options: Options) -> Dialect:
     raw = _sample(source)
     lines = [_decoded(line, storage) for line in raw]
 
-    delimiters = options.delimiters
-    if without_compression(file.path).endswith((".tsv", ".tab")) and "\t" in delimiters:
-        delimiters = tuple(dict.fromkeys(("\t", *delimiters)))
+    delimiters = _delimiters_for(file, options)
     if lines and (declared := re.fullmatch(r'"?sep=(.)"?[,;\t]*\s*', lines[0], re.IGNORECASE)):
         delimiters = delimiters if len(delimiters) == 1 else (declared[1],)
         offset, skipped, raw, lines = offset + len(raw[0]), skipped + 1, raw[1:], lines[1:]
@@ -178,12 +176,7 @@ def detect(file: File, options: Options) -> Dialect:
     body = rows[has_header:]
     header_lines = (header.end if has_header else header.start) + options.reading.skip_rows_after_names
     offset += sum(map(len, itertools.islice(itertools.chain(raw, source), header_lines)))
-    quote = options.parsing.quote_char
-    quotes_text = has_header and bool(quote) and all(written.startswith(quote) for written in header.fields)
-    fields = [written.strip(BLANKS) for row in body for written in row.fields] if quotes_text else []
-    quoted = [written.strip(quote) for written in fields if written.startswith(quote)]
-    bare = [written for written in fields if not written.startswith(quote)]
-    return Dialect(
+    dialect = Dialect(
         storage,
         delimiter,
         names,
@@ -192,13 +185,34 @@ def detect(file: File, options: Options) -> Dialect:
         skip_rows=skipped + header.start,
         decimal=options.decimal or (_decimal(body) if delimiter == ";" else "."),
         is_padded=has_header and len(names) > 1 and _is_padded(header),
-        quotes_text=quotes_text,
-        has_bare_nulls=bool(quoted) and all(map(_BARE_VALUE.fullmatch, bare)),
-        has_bare_values=quotes_text and (len(names) == 1 or any(bare) or not any(map(_VALUE.fullmatch, quoted))),
-        text_columns=(*_quoted_numbers(names, body, quote), *_quoted_times(names, body, quote)) if quotes_text else (),
         has_backslashes=has_backslashes,
         has_trailing_delimiter=bool(body) and all(_ends_in_delimiter(row, len(names)) for row in body),
         is_multiline=any(row.end - row.start > 1 for row in body),
+    )
+    return _with_quoting(dialect, header, body, options.parsing.quote_char) if has_header else dialect
+
+
+def _delimiters_for(file: File, options: Options) -> tuple[str, ...]:
+    """Return the possible delimiters, starting with the default."""
+    if without_compression(file.path).endswith((".tsv", ".tab")) and "\t" in options.delimiters:
+        return tuple(dict.fromkeys(("\t", *options.delimiters)))
+    return options.delimiters
+
+
+def _with_quoting(dialect: Dialect, header: Record, body: Sequence[Record], quote: str) -> Dialect:
+    """If all names are quoted, add what the quotes in the first rows say about the values."""
+    if not (quote and all(written.startswith(quote) for written in header.fields)):
+        return dialect
+    names = dialect.names
+    fields = [written.strip(BLANKS) for row in body for written in row.fields]
+    quoted = [written.strip(quote) for written in fields if written.startswith(quote)]
+    bare = [written for written in fields if not written.startswith(quote)]
+    return replace(
+        dialect,
+        quotes_text=True,
+        has_bare_nulls=bool(quoted) and all(map(_BARE_VALUE.fullmatch, bare)),
+        has_bare_values=len(names) == 1 or any(bare) or not any(map(_VALUE.fullmatch, quoted)),
+        text_columns=(*_quoted_numbers(names, body, quote), *_quoted_times(names, body, quote)),
     )
 
 
@@ -337,36 +351,50 @@ def _find_table(
     if not all(tables.values()):
         return default, []
     if not _has_header(options):
-        width = len(options.reading.column_names)
-        fitting = (
-            candidate
-            for candidate, rows in tables.items()
-            if len(rows[0].fields) == width or (not width and _regularity(rows))
-        )
-        chosen = next(fitting, default)
-        for other in fitting:
-            if _regularity(tables[other]) >= REGULAR_FRACTION:
-                raise ConfigError(f"{file.path} may be separated by {chosen!r} or by {other!r}; pass delimiter=")
+        chosen = _delimiter_without_header(tables, len(options.reading.column_names), file)
         return chosen, tables[chosen]
 
     titles = {candidate: title_rows(rows) if options.skip_rows is None else 0 for candidate, rows in tables.items()}
     bodies = {candidate: rows[titles[candidate] :] for candidate, rows in tables.items()}
-    regular = [candidate for candidate, rows in bodies.items() if _regularity(rows) >= REGULAR_FRACTION]
-    if regular:
-        chosen = max(regular, key=lambda candidate: len(bodies[candidate][0].fields))
-        for other in regular:
-            if other != chosen and not titles[other]:
-                raise ConfigError(f"{file.path} may be separated by {chosen!r} or by {other!r}; pass delimiter=")
-    else:
-        chosen = max(bodies, key=lambda candidate: (_regularity(bodies[candidate]), len(bodies[candidate][0].fields)))
-        if not _regularity(bodies[chosen]) and len(delimiters) > 1:
-            _check_other_delimiters(lines, delimiters, options, file)
-            return _single_column_table(tables, default, options, file)
+    chosen = _delimiter_with_header(bodies, titles, file)
+    if not _regularity(bodies[chosen]) and len(delimiters) > 1:
+        _check_other_delimiters(lines, delimiters, options, file)
+        return _single_column_table(tables, default, options, file)
     if options.skip_rows is None:
         if not titles[chosen]:
             check_title(bodies[chosen], file)
         check_names(bodies[chosen], file)
     return chosen, bodies[chosen]
+
+
+def _delimiter_without_header(tables: Mapping[str, list[Record]], width: int, file: File) -> str:
+    """Return the first delimiter that gives `width` columns, or regular rows if that is 0, or else the default."""
+    fitting = (
+        candidate
+        for candidate, rows in tables.items()
+        if len(rows[0].fields) == width or (not width and _regularity(rows))
+    )
+    chosen = next(fitting, next(iter(tables)))
+    for other in fitting:
+        if _regularity(tables[other]) >= REGULAR_FRACTION:
+            raise _ambiguous_delimiter(file, chosen, other)
+    return chosen
+
+
+def _delimiter_with_header(bodies: Mapping[str, list[Record]], titles: Mapping[str, int], file: File) -> str:
+    """Return the delimiter that gives the widest regular table, or else the most regular one."""
+    regular = [candidate for candidate, rows in bodies.items() if _regularity(rows) >= REGULAR_FRACTION]
+    if not regular:
+        return max(bodies, key=lambda candidate: (_regularity(bodies[candidate]), len(bodies[candidate][0].fields)))
+    chosen = max(regular, key=lambda candidate: len(bodies[candidate][0].fields))
+    for other in regular:
+        if other != chosen and not titles[other]:
+            raise _ambiguous_delimiter(file, chosen, other)
+    return chosen
+
+
+def _ambiguous_delimiter(file: File, one: str, other: str) -> ConfigError:
+    return ConfigError(f"{file.path} may be separated by {one!r} or by {other!r}; pass delimiter=")
 
 
 def _has_content(row: Record, options: Options) -> bool:
@@ -453,22 +481,25 @@ def title_rows(rows: Sequence[Record]) -> int:
     index = next((index for index, row in enumerate(rows) if not is_title(row)), 0)
     if index and rows[index - 1].cells[0].startswith("#") and len(rows[index - 1].fields) == width:
         index -= not _labels_numeric_column(rows[index], rows[index + 1 :])  # the header itself begins with "#"
-    if (
-        not index and _rows_after_blank_lines(rows) == [1] and len(rows[1].fields) == width > 1
-    ):  # a title with a delimiter
+    if index:
+        return index if width > 1 and _is_header_below_title(rows, index, width) else 0
+    if _rows_after_blank_lines(rows) == [1] and len(rows[1].fields) == width > 1:  # a title with a delimiter
         return int(_labels_numeric_column(rows[1], rows[2:]))
-    if not index or width == 1:
-        return 0
-    header, above = rows[index], rows[index - 1]
-    is_spaced = all(row.start > header.end for row in rows[index + 1 : index + 2]) and index + 1 < len(rows)
-    is_set_apart = (above.end < header.start and not is_spaced) or above.cells[0].startswith(("#", "//"))
-    if is_table(rows[:index], header, is_set_apart):
-        return 0
-    is_named = not _VALUE.fullmatch(header.cells[0]) and len(header.fields) == width and header.cells[-1]
-    is_narrow = all(len(row.fields) < width or not row.cells[-1] or row.cells[0][:1] == "#" for row in rows[:index])
-    return (
-        index if _labels_numeric_column(header, rows[index + 1 :]) or (is_set_apart and is_named and is_narrow) else 0
-    )
+    return 0
+
+
+def _is_header_below_title(rows: Sequence[Record], index: int, width: int) -> bool:
+    """Return whether there is evidence that `rows[index]` is the header of a table of this width."""
+    title, header, body = rows[:index], rows[index], rows[index + 1 :]
+    is_spaced = bool(body) and body[0].start > header.end
+    is_set_apart = (title[-1].end < header.start and not is_spaced) or title[-1].cells[0].startswith(("#", "//"))
+    if is_table(title, header, is_set_apart):
+        return False
+    if _labels_numeric_column(header, body):
+        return True
+    is_named = not _VALUE.fullmatch(header.cells[0]) and len(header.fields) == width and bool(header.cells[-1])
+    is_narrow = all(len(row.fields) < width or not row.cells[-1] or row.cells[0][:1] == "#" for row in title)
+    return is_set_apart and is_named and is_narrow
 
 
 def is_table(rows: Sequence[Record], header: Record, is_set_apart: bool) -> bool:
@@ -568,28 +599,31 @@ def _rows_after_blank_lines(rows: Sequence[Record]) -> list[int]:
 
 def later_header(rows: Sequence[Record]) -> Record | None:
     """Return a likelier header than the first row: one below a comment, preamble or sparse row, or above numbers."""
-    names, gaps = rows[0].cells, _rows_after_blank_lines(rows)
-    candidates = [index for index in gaps if index > 1] if len(gaps) <= 3 and len(names) > 1 else []
-    if (
-        len(gaps) == 1 and gaps[0] <= TITLE_ROWS_MAX
-    ):  # several blank lines are just spacing, or nulls of a single column
-        candidates = gaps
-    if re.match(r"(#|//).", names[0]):
-        candidates[:0] = [index for index, row in enumerate(rows) if not row.cells[0].startswith(("#", "//"))][:1]
-    if names[0] and not names[-1] and 2 * sum(map(bool, names)) <= len(names) + 1:
-        candidates.append(1)
-    for index in candidates:
+    for index in _rows_below_preamble(rows):
         cells = rows[index].cells
         is_named = not _VALUE.fullmatch(cells[0]) and (index == 1 or not any(map(_VALUE.fullmatch, cells)))
         if index + 1 < len(rows) and all(cells) and is_named and cells[0].lower() not in _NULL_MARKERS:
             return rows[index]
     last = next((index for index, row in enumerate(rows) if any(map(_VALUE.fullmatch, row.cells))), 0) - 1
     is_near = 0 < last <= TITLE_ROWS_MAX and len(rows) > 2 * last + 1
-    return (
-        rows[last]
-        if is_near and all(rows[last].cells) and _labels_numeric_column(rows[last], rows[last + 1 :])
-        else None
-    )
+    if is_near and all(rows[last].cells) and _labels_numeric_column(rows[last], rows[last + 1 :]):
+        return rows[last]
+    return None
+
+
+def _rows_below_preamble(rows: Sequence[Record]) -> list[int]:
+    """Return the indices of the rows that follow opening comments, a blank line, or a sparse first row."""
+    names, gaps = rows[0].cells, _rows_after_blank_lines(rows)
+    indices: list[int] = []
+    if re.match(r"(#|//).", names[0]):
+        indices += [index for index, row in enumerate(rows) if not row.cells[0].startswith(("#", "//"))][:1]
+    if len(gaps) == 1 and gaps[0] <= TITLE_ROWS_MAX:
+        indices += gaps
+    elif len(gaps) <= 3 and len(names) > 1:  # otherwise blank lines are just spacing, or nulls of a single column
+        indices += [index for index in gaps if index > 1]
+    if names[0] and not names[-1] and 2 * sum(map(bool, names)) <= len(names) + 1:
+        indices.append(1)
+    return indices
 
 
 def _decimal(rows: Sequence[Record]) -> str:

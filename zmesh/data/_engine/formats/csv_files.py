@@ -348,22 +348,15 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
     if file.layout:
         streams.check_unchanged(file, dialect.storage)
     columns = {name: plan.spellings.get(name, name) for name in dialect.names}
-    if not plan.types.keys() >= {*columns.values()}:
-        raise changed_error(file)
-    if any(
-        options.declared_type(name) is None and plan.types[columns[name]] != pa.string()
-        for name in dialect.text_columns
-    ):
+    if not _fits_plan(options, plan, dialect, columns):
         raise changed_error(file)
     wanted = {*plan.wanted}
     names = [name for name in dialect.names if columns[name] in wanted]
     rows, converter = _Rows(options, file, dialect, span, ends_row=not plan.is_guess), Converter(options, dialect)
     types, is_empty = [plan.types[columns[name]] for name in names], True
     for table in rows.tables(names):
-        if plan.is_guess and is_empty and converter.may_be_ambiguous:
-            floats = (cells for cells, kind in zip(table.columns, types, strict=True) if pa.types.is_floating(kind))
-            if csv_types.ambiguous_number([converter.profile(_cells(cells)) for cells in floats]):
-                raise ConfigError(f"the decimal mark of {file.path} must be inferred from all rows")
+        if plan.is_guess and is_empty and _has_ambiguous_numbers(table, types, converter):
+            raise ConfigError(f"the decimal mark of {file.path} must be inferred from all rows")
         try:
             arrays = _converted(table, options, types, converter)
         except pa.ArrowInvalid:
@@ -377,6 +370,21 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
         raise ConfigError(f"{file.path} was split inside a quoted value")
     if is_empty:
         yield pa.table({columns[name]: pa.nulls(0) for name in names})
+
+
+def _fits_plan(options: Options, plan: Plan, dialect: Dialect, columns: dict[str, str]) -> bool:
+    """Return whether the plan has all columns of a file, with strings where the file has marked text."""
+    if not plan.types.keys() >= {*columns.values()}:
+        return False
+    undeclared = [name for name in dialect.text_columns if options.declared_type(name) is None]
+    return all(plan.types[columns[name]] == pa.string() for name in undeclared)
+
+
+def _has_ambiguous_numbers(table: Any, types: list[pa.DataType], converter: Converter) -> bool:
+    if not converter.may_be_ambiguous:
+        return False
+    floats = (cells for cells, kind in zip(table.columns, types, strict=True) if pa.types.is_floating(kind))
+    return bool(csv_types.ambiguous_number([converter.profile(_cells(cells)) for cells in floats]))
 
 
 def _converted(table: Table, options: Options, types: Sequence[Any], converter: Converter) -> list[Any]:

@@ -54,13 +54,7 @@ def build_options(
         skip_rows = as_integer("skip_rows", skip_rows, 0, error=ValueError)
     reading, parsing = read_options or csv.ReadOptions(), parse_options or csv.ParseOptions()
     converting = convert_options or csv.ConvertOptions()
-    delimiters: tuple[str, ...] = DELIMITERS
-    if delimiter is not None:
-        delimiters = (delimiter,)
-    elif parse_options is not None:
-        # Among other settings, a comma may just be pyarrow's default, which should not override the name *.tsv.
-        is_default = parsing.delimiter == "," and not parsing.equals(csv.ParseOptions())
-        delimiters = (",", "\t") if is_default else (parsing.delimiter,)
+    delimiters = _delimiters_of(parse_options) if delimiter is None else (delimiter,)
     encoding = encoding or (None if reading.encoding == "utf8" else reading.encoding)
     if encoding is not None:
         codecs.lookup(encoding)
@@ -77,6 +71,17 @@ def build_options(
         ragged_rows,
         has_parse_options=parse_options is not None,
     )
+
+
+def _delimiters_of(parse_options: Any) -> tuple[str, ...]:
+    """Return the delimiters that pyarrow's ParseOptions, or None, leave possible."""
+    from pyarrow import csv
+
+    if parse_options is None:
+        return DELIMITERS
+    # Among other settings, a comma may just be pyarrow's default, which should not override the name *.tsv.
+    is_default = parse_options.delimiter == "," and not parse_options.equals(csv.ParseOptions())
+    return (",", "\t") if is_default else (parse_options.delimiter,)
 
 
 def parse_column_types(column_types: Any) -> dict[str, pa.DataType]:

@@ -117,7 +117,9 @@ class _Lines:
         return rows
 
     def _checked(self, row: dict[str, Any]) -> dict[str, Any]:
-        for name, kind in _kinds(row) if self.usual else ():
+        if not self.usual:
+            return row
+        for name, kind in _kinds(row):
             if kind != self.usual.get(name, kind):
                 raise ValueError(f"{name!r} is {kind}, not {self.usual[name]}")
         return row

@@ -89,27 +89,33 @@ def shape_of_values(values: Sequence[Any], depth: int = 0) -> Shape:
         for value in values:
             for name, cell in value.items():
                 columns[name].append(cell)
-        is_struct = not depth or len(columns) <= NESTED_KEYS_MAX
-        shape.fits = frozenset({"dict"} if is_struct else ())
-        shape.fields = {name: shape_of_values(cells, depth + 1) for name, cells in columns.items()} if is_struct else {}
+        if depth and len(columns) > NESTED_KEYS_MAX:
+            shape.fits = frozenset()
+        else:
+            shape.fits = frozenset({"dict"})
+            shape.fields = {name: shape_of_values(cells, depth + 1) for name, cells in columns.items()}
     elif kinds == {list}:
-        shape.fits, shape.item = (
-            frozenset({"list"}),
-            shape_of_values(list(itertools.chain.from_iterable(values)), depth + 1),
-        )
+        shape.fits = frozenset({"list"})
+        shape.item = shape_of_values(list(itertools.chain.from_iterable(values)), depth + 1)
     elif kinds & {dict, list}:
         shape.fits = frozenset()
         for kind in kinds & {dict, list}:  # only to check the depth
             shape_of_values([value for value in values if type(value) is kind], depth)
-    elif kinds == {str}:
-        shape.fits = _TEXT
     elif kinds:
-        shape.fits = frozenset({"scalar", *(["bool"] if kinds == {bool} else [])})
-        if kinds <= {int, float}:
-            integers = [value for value in values if type(value) is int]
-            fits = _integer_fits(min(integers, default=0), max(integers, default=0))
-            shape.fits = fits if kinds == {int} else fits - {"int", "uint"}
+        shape.fits = _scalar_fits(values, kinds)
     return shape
+
+
+def _scalar_fits(values: Sequence[Any], kinds: set[type]) -> frozenset[str]:
+    if kinds == {str}:
+        return _TEXT
+    if kinds == {bool}:
+        return frozenset({"scalar", "bool"})
+    if not kinds <= {int, float}:
+        return frozenset({"scalar"})
+    integers = [value for value in values if type(value) is int]
+    fits = _integer_fits(min(integers, default=0), max(integers, default=0))
+    return fits if kinds == {int} else fits - {"int", "uint"}
 
 
 def shape_of_array(array: Any) -> Shape | None:

@@ -122,7 +122,9 @@ class ParquetSource:
             return self.int96_unit
         rows = 0
         for file, footer in _footers(self.files[:INT96_SAMPLE_FILES]):
-            for number, length in enumerate(footer.lengths if footer is not None and footer.columns.int96 else ()):
+            if footer is None or not footer.columns.int96:
+                continue
+            for number, length in enumerate(footer.lengths):
                 if try_read(partial(_exceeds_nanoseconds, file, number)):
                     return "us"
                 rows += length
@@ -331,18 +333,9 @@ class ParquetSource:
         footer = _footer(file) if file.is_local else None
         if footer is None or (scan := self._scan(file, footer, numbers)) is None:
             return None
-        if "path" in file.extra and "path" in footer.columns.schema.names:  # `with_extra` refuses that
-            return None
         target = self.target_schema
-        from_path = [column for column in target if column.name not in footer.columns.schema.names]
-        if from_path:
-            row = with_extra(blocks.table_without_columns(1), file)
-            if not (kernels.fits_frame(row) and all(column.name in file.extra for column in from_path)):
-                return None
-            values = kernels.as_frame(row.select([column.name for column in from_path]))
-            scan = scan.with_columns([pl.lit(column[0], column.dtype).alias(column.name) for column in values]).select(
-                target.names
-            )
+        if (scan := _with_path_columns(scan, file, footer.columns.schema.names, target)) is None:
+            return None
         rows = sum(footer.lengths[number] for number in numbers)
         size = sum(column_sizes[number] for column_sizes in self._sizes(footer) for number in numbers)
         query = Query(scan, tables, rows, size, is_scan=True)
@@ -537,3 +530,17 @@ def _footer(file: File) -> Footer | None:
         if file.skips and is_corruption(error):
             return None
         raise type(error)(f"{file.path}: {error}") from None
+
+
+def _with_path_columns(scan: Any, file: File, stored_names: Sequence[str], target: pa.Schema) -> Any:
+    """Add the columns of `target` that come from a file's path to its scan, or return None if polars cannot."""
+    if "path" in file.extra and "path" in stored_names:  # `with_extra` refuses that
+        return None
+    names = [name for name in target.names if name not in stored_names]
+    if not names:
+        return scan
+    row = with_extra(blocks.table_without_columns(1), file)
+    if not (kernels.fits_frame(row) and all(name in file.extra for name in names)):
+        return None
+    literals = [pl.lit(column[0], column.dtype).alias(column.name) for column in kernels.as_frame(row.select(names))]
+    return scan.with_columns(literals).select(target.names)

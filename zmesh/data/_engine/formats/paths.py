@@ -326,22 +326,24 @@ class Partitioning:
                 return {}
             folder = folder[len(base) :]
         parts = [part for part in folder.split("/") if part]
-        columns: dict[str, Any]
-        if self.style == "hive":
-            pairs = [part.partition("=") for part in parts if part.count("=") == 1]
-            columns = {unquote(name): None if value == HIVE_NULL else unquote(value) for name, _, value in pairs}
-        else:
-            names = self.field_names or ()
-            if not self.base_dir:
-                parts = parts[-len(names) :]
-            if parts and len(parts) != len(names):
-                raise ValueError(f"{path} has {len(parts)} directories for the columns {', '.join(map(str, names))}")
-            columns = {name: value for name, value in zip(names, parts, strict=False) if name is not None}
+        columns = self._values_in(parts, path)
         for name, kind in (self.field_types or {}).items():
             value = columns.get(name)
             if value is not None:
                 columns[name] = value.lower() == "true" if kind is bool else kind(value)
         return columns
+
+    def _values_in(self, parts: list[str], path: str) -> dict[str, Any]:
+        """Return {column: text} for the names of the directories above a file."""
+        if self.style == "hive":
+            pairs = [part.partition("=") for part in parts if part.count("=") == 1]
+            return {unquote(name): None if value == HIVE_NULL else unquote(value) for name, _, value in pairs}
+        names = self.field_names or ()
+        if not self.base_dir:
+            parts = parts[-len(names) :]
+        if parts and len(parts) != len(names):
+            raise ValueError(f"{path} has {len(parts)} directories for the columns {', '.join(map(str, names))}")
+        return {name: value for name, value in zip(names, parts, strict=False) if name is not None}
 
 
 HIVE = Partitioning()
@@ -424,6 +426,23 @@ def list_files(
     missing = 0
     locations = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
     clients: dict[Any, Any] = {}
+
+    def list_directory(location_fs: Any, path: str, shown: str) -> list[File]:
+        entries = _entries_below(location_fs, path)
+        if is_parquet:
+            _refuse_table_formats(location_fs, path, [entry.path for entry in entries], shown)
+        if isinstance(location_fs, fs.LocalFileSystem) and not ignore_missing:
+            folders = [path, *(entry.path for entry in entries if entry.type == fs.FileType.Directory)]
+            _check_links(folders, endings, is_text, may_skip=skips)
+        infos = {entry.path: entry for entry in entries if entry.is_file}
+        names, doubtful = _select_files(infos, path, endings, is_text, shown, has_default_endings)
+        doubtful = [name for name in doubtful if infos[name].size]  # an empty file is a marker
+        _refuse_to_skip(wanted(doubtful) if wanted and doubtful else doubtful, shown)
+        return [
+            File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns, listed_in=path)
+            for name in names
+        ]
+
     for location in locations:
         location_fs, path = resolve_arrow(os.fspath(location), filesystem, for_reading=True, clients=clients)
         info, shown = location_fs.get_file_info(path), redact(os.fspath(location))
@@ -432,22 +451,7 @@ def list_files(
                 raise FileNotFoundError(f"{shown} does not exist{_missing_path_hint(location_fs, path)}")
             missing += 1
         elif info.type == fs.FileType.Directory:
-            entries = location_fs.get_file_info(fs.FileSelector(path, recursive=True))
-            if recover_writes(location_fs, (entry.path for entry in entries)):
-                entries = location_fs.get_file_info(fs.FileSelector(path, recursive=True))
-            if is_parquet:
-                _refuse_table_formats(location_fs, path, [entry.path for entry in entries], shown)
-            if isinstance(location_fs, fs.LocalFileSystem) and not ignore_missing:
-                folders = [path, *(entry.path for entry in entries if entry.type == fs.FileType.Directory)]
-                _check_links(folders, endings, is_text, may_skip=skips)
-            infos = {entry.path: entry for entry in entries if entry.is_file}
-            names, doubtful = _select_files(infos, path, endings, is_text, shown, has_default_endings)
-            doubtful = [name for name in doubtful if infos[name].size]  # an empty file is a marker
-            _refuse_to_skip(wanted(doubtful) if wanted and doubtful else doubtful, shown)
-            files += [
-                File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns, listed_in=path)
-                for name in names
-            ]
+            files += list_directory(location_fs, path, shown)
         else:
             files.append(File(path, info.size, location_fs, listed_mtime_ns=info.mtime_ns))
     if locations and missing == len(locations):
@@ -514,37 +518,58 @@ def is_documentation(path: str) -> bool:
     return bool(re.fullmatch(_DOCUMENT_NAMES, path.rpartition("/")[2], re.IGNORECASE))
 
 
+def _entries_below(filesystem: Any, path: str) -> list[Any]:
+    """List a directory recursively, after any interrupted write in it has been recovered."""
+    selector = fs.FileSelector(path, recursive=True)
+    entries: list[Any] = filesystem.get_file_info(selector)
+    if recover_writes(filesystem, (entry.path for entry in entries)):
+        entries = filesystem.get_file_info(selector)
+    return entries
+
+
 def _select_files(
     paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str, has_default_endings: bool
 ) -> tuple[list[str], list[str]]:
     """Return the files of a directory to read, in order, and the others that may hold data."""
-    names, private, prefix = [], [], os.path.join(root, "")
-    for path in sorted(paths):
-        parts = (path.removeprefix(prefix) if path.startswith(prefix) else os.path.relpath(path, root)).split("/")
-        underscored = [part for part in parts if part.startswith("_") and "=" not in part]
-        if any(part.startswith((".", "~$")) for part in parts) or any(
-            re.fullmatch(_MARKERS, part) for part in underscored
-        ):
-            continue
-        if not underscored:
-            names.append(path)
-        elif _has_extension(path, endings, is_text):
-            private.append(path)
+    names, underscored = _visible_files(paths, root)
+    private = [name for name in underscored if _has_extension(name, endings, is_text)]
     matching = [name for name in names if _has_extension(name, endings, is_text)]
     if has_default_endings and "" in endings:  # which would also take README and LICENSE.txt
-        tables = {name for name in matching if without_compression(name).endswith((".csv", ".tsv"))}
-        matching = [name for name in matching if name in tables or not is_documentation(name)]
+        matching = [
+            name
+            for name in matching
+            if without_compression(name).endswith((".csv", ".tsv")) or not is_documentation(name)
+        ]
     if not (matching or private):
         present = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
         expected = " or ".join(filter(None, endings)) or "anything"
         raise ValueError(f"{shown} has no file that ends in {expected}; found {present}")
-    others = [
-        name
-        for name in {*names} - {*matching}
-        if (not is_text and without_compression(name).endswith(tuple(filter(None, endings))))  # .parquet.gzip
-        or not (is_documentation(name) or without_compression(name).endswith(_KNOWN_ENDINGS))
-    ]
-    return matching, sorted([*private, *others] if has_default_endings else private)
+    if not has_default_endings:
+        return matching, private
+    others = [name for name in {*names} - {*matching} if _may_hold_data(name, endings, is_text)]
+    return matching, sorted([*private, *others])
+
+
+def _visible_files(paths: Iterable[str], root: str) -> tuple[list[str], list[str]]:
+    """Sort the files that are neither hidden nor markers. Return apart those with a name below `root` like `_name`."""
+    plain: list[str] = []
+    private: list[str] = []
+    prefix = os.path.join(root, "")
+    for path in sorted(paths):
+        parts = (path.removeprefix(prefix) if path.startswith(prefix) else os.path.relpath(path, root)).split("/")
+        underscored = [part for part in parts if part.startswith("_") and "=" not in part]
+        is_hidden = any(part.startswith((".", "~$")) for part in parts)
+        if not is_hidden and not any(re.fullmatch(_MARKERS, part) for part in underscored):
+            (private if underscored else plain).append(path)
+    return plain, private
+
+
+def _may_hold_data(name: str, endings: Sequence[str], is_text: bool) -> bool:
+    """Return whether a file that has none of the extensions may still belong to the dataset."""
+    uncompressed = without_compression(name)
+    if not is_text and uncompressed.endswith(tuple(filter(None, endings))):  # .parquet.gzip
+        return True
+    return not (is_documentation(name) or uncompressed.endswith(_KNOWN_ENDINGS))
 
 
 def _refuse_to_skip(paths: Sequence[str], shown: str) -> None:

@@ -84,8 +84,10 @@ def _reads(file: File, compression: str | None, size: int) -> Generator[bytes]:
                 yield data
                 offset += len(data)
     except TruncatedError:
+        if not file.skips:
+            raise
         rest = b""
-        for step in (4096, 1) if file.skips else ():  # a read that fails returns none of its bytes
+        for step in (4096, 1):  # a read that fails returns none of its bytes
             rest += _until_truncated(file, compression, offset + len(rest), step)
         if rest:
             yield rest

@@ -334,6 +334,31 @@ def _check_commits_since_read(dataset: Any, table: Any) -> None:
         )
 
 
+def _violated_constraints(dataset: Any, constrained: Sequence[pa.Field]) -> set[str]:
+    """Return the names of the fields in which a dataset has nulls that they forbid."""
+    names: set[str] = set()
+    for batch in pa.RecordBatchReader.from_stream(dataset):
+        present = (field for field in constrained if field.name in batch.schema.names)
+        names.update(field.name for field in present if _violates_not_null(field, batch[field.name]))
+    return names
+
+
+def _written_schema(
+    given: pa.Schema, stored: pa.Schema, relaxed: set[str], *, replaces: bool, merges: bool
+) -> pa.Schema:
+    """Return the schema in which rows are written to a table. The columns in `relaxed` lose their constraints."""
+    fields = []
+    for field in given if len(given) else stored:
+        kind = _delta_type(field.name, field.type)
+        old = stored.field(field.name) if field.name in stored.names else None
+        if old is not None and (not replaces or kind == pa.null()):
+            kind = _appended_type(field.name, kind, old.type, merges=merges)
+        # Reusing the stored field preserves its constraints and comments.
+        is_same = old is not None and _delta_type(field.name, kind) == _delta_type(field.name, old.type)
+        fields.append(old if is_same and field.name not in relaxed else pa.field(field.name, kind))
+    return pa.schema(fields)
+
+
 def _commit(
     dataset: Any,
     target: Any,
@@ -352,25 +377,14 @@ def _commit(
     relaxed: set[str] = set()
     if replaces_schema and (constrained := [*filter(_has_constraints, stored)]):
         dataset = dataset.materialize()  # it is read twice, because the schema must be known before the first row
-        for batch in pa.RecordBatchReader.from_stream(dataset):
-            present = (field for field in constrained if field.name in batch.schema.names)
-            relaxed.update(field.name for field in present if _violates_not_null(field, batch[field.name]))
+        relaxed = _violated_constraints(dataset, constrained)
     if relaxed and schema_mode != "overwrite":
         raise SchemaError(
             f"the column {min(relaxed)!r} has nulls, but is NOT NULL in the Delta table; pass schema_mode='overwrite' "
             "to remove that constraint"
         )
     rows = pa.RecordBatchReader.from_stream(dataset)
-    fields = []
-    for field in rows.schema if len(rows.schema) else stored:
-        kind = _delta_type(field.name, field.type)
-        old = stored.field(field.name) if field.name in stored.names else None
-        if old is not None and (not replaces_schema or kind == pa.null()):
-            kind = _appended_type(field.name, kind, old.type, merges=schema_mode == "merge")
-        # Reusing the stored field preserves its constraints and comments.
-        is_same = old is not None and _delta_type(field.name, kind) == _delta_type(field.name, old.type)
-        fields.append(old if is_same and field.name not in relaxed else pa.field(field.name, kind))
-    schema = pa.schema(fields)
+    schema = _written_schema(rows.schema, stored, relaxed, replaces=replaces_schema, merges=schema_mode == "merge")
     errors: list[SchemaError] = []
 
     def batches() -> Iterator[Any]:

@@ -63,31 +63,14 @@ def parse_resources(function: Any, given: dict[str, Any]) -> Resources:
     is_multithreaded = given.pop("enable_true_multi_threading", False) or getattr(
         compute, "enable_true_multi_threading", False
     )
-    is_pool = is_callable_class(function)
-    name = getattr(function, "__name__", repr(function))
-    pool = limit = None
     if compute is not None and concurrency is not None:
         raise ValueError("pass either compute= or concurrency=, not both")
-    if isinstance(compute, TaskPoolStrategy) or compute == "tasks":
-        if is_pool:
-            raise ValueError(f"{name} is a class, so it must run in actors; pass compute=ActorPoolStrategy(size=2)")
-        limit = getattr(compute, "size", None)
-    elif isinstance(compute, ActorPoolStrategy) or compute == "actors":
-        if not is_pool:
-            raise ValueError(f"{name} is a function, so it must run in tasks; pass a class to use actors")
-        pool = (compute.initial_size, compute.max_size) if isinstance(compute, ActorPoolStrategy) else (1, None)
-    elif compute is not None:
-        raise ValueError(f"compute must be ActorPoolStrategy(...) or TaskPoolStrategy(...); got {compute!r}")
-    elif isinstance(concurrency, tuple):
-        if not is_pool:
-            raise ValueError(f"{name} is a function, so concurrency must be a maximum number of tasks, not a tuple")
-        sizes = ActorPoolStrategy(**dict(zip(("min_size", "max_size", "initial_size"), concurrency, strict=False)))
-        pool = (sizes.initial_size, sizes.max_size)
-    elif concurrency is not None:
-        count = parse_count("concurrency", concurrency)
-        pool, limit = ((count, count), None) if is_pool else (None, count)
-    elif is_pool:
-        pool = (1, None)
+    name = getattr(function, "__name__", repr(function))
+    pool = limit = None
+    if is_callable_class(function):
+        pool = _pool_size(name, compute, concurrency)
+    else:
+        limit = _task_limit(name, compute, concurrency)
     options = {key: value for key, value in given.items() if value is not None}
     if options:
         (tasks.parse if pool is None else actors.parse)(options)  # report an invalid option now, not at execution
@@ -95,6 +78,37 @@ def parse_resources(function: Any, given: dict[str, Any]) -> Resources:
         options.pop("max_concurrency", None)
     in_flight = getattr(compute, "max_tasks_in_flight_per_actor", None)
     return Resources(tuple(sorted(options.items())), pool, limit, in_flight)
+
+
+def _pool_size(name: str, compute: Any, concurrency: Any) -> tuple[int, int | None]:
+    """Return the initial and the maximum number of actors for a class."""
+    if isinstance(concurrency, tuple):
+        compute = ActorPoolStrategy(**dict(zip(("min_size", "max_size", "initial_size"), concurrency, strict=False)))
+    elif concurrency is not None:
+        count = parse_count("concurrency", concurrency)
+        return count, count
+    if compute is not None and not _selects_actors(compute):
+        raise ValueError(f"{name} is a class, so it must run in actors; pass compute=ActorPoolStrategy(size=2)")
+    return (compute.initial_size, compute.max_size) if isinstance(compute, ActorPoolStrategy) else (1, None)
+
+
+def _task_limit(name: str, compute: Any, concurrency: Any) -> int | None:
+    """Return the maximum number of tasks for a function."""
+    if isinstance(concurrency, tuple):
+        raise ValueError(f"{name} is a function, so concurrency must be a maximum number of tasks, not a tuple")
+    if concurrency is not None:
+        return parse_count("concurrency", concurrency)
+    if compute is not None and _selects_actors(compute):
+        raise ValueError(f"{name} is a function, so it must run in tasks; pass a class to use actors")
+    return getattr(compute, "size", None)
+
+
+def _selects_actors(compute: Any) -> bool:
+    if isinstance(compute, TaskPoolStrategy) or compute == "tasks":
+        return False
+    if isinstance(compute, ActorPoolStrategy) or compute == "actors":
+        return True
+    raise ValueError(f"compute must be ActorPoolStrategy(...) or TaskPoolStrategy(...); got {compute!r}")
 
 
 def check_options(caller: str, given: Iterable[str], known: Iterable[str]) -> None:

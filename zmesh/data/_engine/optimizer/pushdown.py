@@ -12,7 +12,7 @@ from dataclasses import replace
 from zmesh.data._engine import plan
 from zmesh.data._engine.computation import predicates
 from zmesh.data._engine.computation.joins import Output
-from zmesh.data._engine.operators.operations import Compute, Drop, Filter, Inspect, Reduce, Rename, Select
+from zmesh.data._engine.operators.operations import Compute, Drop, Filter, Inspect, Operation, Reduce, Rename, Select
 from zmesh.data._engine.plan import Apply, Exchange, JoinNode, Limit, Names, Node, Read, Union
 from zmesh.data.expressions import Expr, referenced_columns
 
@@ -38,14 +38,19 @@ def output_columns(node: Node) -> Names:
     if isinstance(node, Union):
         name_lists = [output_columns(child) for child in node.inputs]
         return _unique(*(names or () for names in name_lists)) if all(name_lists) else None
-    if isinstance(node, Limit) or (isinstance(node, Exchange) and node.order is not None):
+    if isinstance(node, Limit) or _is_sort(node):
         return output_columns(plan.inputs_of(node)[0])
     if not isinstance(node, Apply) or node.operation is None or isinstance(node.operation, Select | Reduce):
         return plan.known_columns(node)
     before = output_columns(node.input)
-    if not before or not {*node.operation.reads} <= {*before}:
+    return _valid_columns_after(node.operation, before) if before else None
+
+
+def _valid_columns_after(operation: Operation, before: Sequence[str]) -> Names:
+    """Return the columns that an operation leaves, or None if it will fail for a missing or duplicate name."""
+    if not {*operation.reads} <= {*before}:
         return None
-    after = node.operation.columns_after(before)
+    after = operation.columns_after(before)
     return after if len({*after}) == len(after) else None
 
 
@@ -103,10 +108,7 @@ def _passed_columns(node: Node, names: Sequence[str]) -> dict[str, str]:
     elif isinstance(node, Union):
         name_lists = [output_columns(child) or () for child in node.inputs]
         names = [name for name in names if all(name in child_names for child_names in name_lists)]
-    elif not (
-        isinstance(operation, Inspect)
-        or (isinstance(node, Exchange) and node.order is not None and not plan.is_uneven(node))
-    ):
+    elif not (isinstance(operation, Inspect) or (_is_sort(node) and not plan.is_uneven(node))):
         return {}
     return {name: name for name in names}
 
@@ -171,24 +173,32 @@ def _prune_columns(node: Node, needed: Sequence[str] | None) -> Node:
         return _prune_step(node, needed)
     if isinstance(node, Limit):
         return replace(node, input=_prune_columns(node.input, needed))
-    is_sort = isinstance(node, Exchange) and node.order is not None
-    known = output_columns(node) if needed is not None and (is_sort or isinstance(node, JoinNode | Union)) else None
+    passes_columns = _is_sort(node) or isinstance(node, JoinNode | Union)
+    known = output_columns(node) if needed is not None and passes_columns else None
     if needed is None or not known or not {*needed} <= {*known}:  # the error will list all columns
         return plan.with_inputs(node, [_prune_columns(child, None) for child in plan.inputs_of(node)])
     if isinstance(node, JoinNode):
-        layout, keys = _join_outputs(node), node.join.keys
-        outputs = [output for output in layout if output.name in needed]
-        outputs = outputs or [max(layout, key=lambda output: output.source in keys[output.side])]  # keep the row count
-        inputs = [
-            _select_needed(source, [*keys[side], *(output.source for output in outputs if output.side == side)])
-            for side, source in enumerate(node.inputs)
-        ]
-        return replace(node, inputs=tuple(inputs), join=replace(node.join, outputs=outputs))
+        return _prune_join(node, needed)
     if isinstance(node, Exchange) and node.order is not None:
         needed = [*needed, *node.order.keys]
         if not {*needed} <= {*known}:
             return node
     return plan.with_inputs(node, [_select_needed(child, needed) for child in plan.inputs_of(node)])
+
+
+def _is_sort(node: Node) -> bool:
+    return isinstance(node, Exchange) and node.order is not None
+
+
+def _prune_join(node: JoinNode, needed: Sequence[str]) -> Node:
+    layout, keys = _join_outputs(node), node.join.keys
+    outputs = [output for output in layout if output.name in needed]
+    outputs = outputs or [max(layout, key=lambda output: output.source in keys[output.side])]  # keep the row count
+    inputs = [
+        _select_needed(source, [*keys[side], *(output.source for output in outputs if output.side == side)])
+        for side, source in enumerate(node.inputs)
+    ]
+    return replace(node, inputs=tuple(inputs), join=replace(node.join, outputs=outputs))
 
 
 def _select_needed(node: Node, needed: Sequence[str]) -> Node:
@@ -201,16 +211,11 @@ def _select_needed(node: Node, needed: Sequence[str]) -> Node:
 
 def _prune_step(node: Apply, needed: Sequence[str] | None) -> Node:
     operation = node.operation
-    if isinstance(operation, Select | Drop | Rename):
-        before = output_columns(node.input) or ()
-        after = operation.columns_after(before)
-        if after and {*operation.reads} <= {*before} and len({*after}) == len(after) and {*(needed or ())} <= {*after}:
-            names = [name for name in after if needed is None or name in needed] or after[:1]
-            if isinstance(operation, Rename) and needed is not None:
-                sources = {old: new for old, new in zip(before, after, strict=True) if new in names}
-                return plan.rename_node(_select_needed(node.input, list(sources)), sources)
-            if isinstance(operation, Select) or (isinstance(operation, Drop) and not plan.is_uneven(node)):
-                return plan.select_node(_prune_columns(node.input, names), names)
+    if (
+        isinstance(operation, Select | Drop | Rename)
+        and (narrowed := _narrow_step(node, operation, needed)) is not None
+    ):
+        return narrowed
     if isinstance(operation, Select | Reduce):
         needed = _unique(operation.reads)
     elif operation is None or isinstance(operation, Rename):
@@ -219,6 +224,21 @@ def _prune_step(node: Apply, needed: Sequence[str] | None) -> Node:
         added = operation.expressions if isinstance(operation, Compute) else ()
         needed = _unique([name for name in needed if name not in added], operation.reads)
     return replace(node, input=_prune_columns(node.input, needed))
+
+
+def _narrow_step(node: Apply, operation: Select | Drop | Rename, needed: Sequence[str] | None) -> Node | None:
+    """Return a step that yields only the needed columns, or None if that could hide or cause an error."""
+    before = output_columns(node.input) or ()
+    after = _valid_columns_after(operation, before)
+    if not after or not {*(needed or ())} <= {*after}:
+        return None
+    names = [name for name in after if needed is None or name in needed] or after[:1]
+    if isinstance(operation, Rename) and needed is not None:
+        sources = {old: new for old, new in zip(before, after, strict=True) if new in names}
+        return plan.rename_node(_select_needed(node.input, list(sources)), sources)
+    if isinstance(operation, Select) or (isinstance(operation, Drop) and not plan.is_uneven(node)):
+        return plan.select_node(_prune_columns(node.input, names), names)
+    return None
 
 
 # Categories

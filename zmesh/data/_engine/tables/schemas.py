@@ -173,42 +173,66 @@ def common_type(name: str, left: pa.DataType, right: pa.DataType, origins: tuple
         return right
     if pa.types.is_null(right):
         return left
-    if (left, right) in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
-        return pa.uint64()  # `build_column` chooses uint64 only for blocks whose values need it
-    if any(map(pa.types.is_decimal, (left, right))) and any(map(pa.types.is_floating, (left, right))):
-        return pa.float64()
+    for rule in (_common_number, _common_object, _common_with_rebuilt):
+        if (kind := rule(left, right)) is not None:
+            return kind
     kinds = (left, right)
-    if any(isinstance(kind, Objects) for kind in kinds) and (
-        not any(map(is_flat, kinds)) or any(map(pa.types.is_time, kinds))
-    ):
+    if getattr(left, "ordered", None) != getattr(right, "ordered", None):  # categories become their values
+        return common_type(name, *(kind.value_type if pa.types.is_dictionary(kind) else kind for kind in (left, right)))
+    if all(pa.types.is_timestamp(kind) and kind.tz for kind in kinds) and left.tz != right.tz:
+        return common_type(name, pa.timestamp(left.unit, "UTC"), pa.timestamp(right.unit, "UTC"))
+    tensors = sum(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in kinds)
+    if tensors and tensors + sum(map(is_any_list, kinds)) == len(kinds):
+        return _common_tensor(left, right, common_type(name, _element_type(left), _element_type(right), origins))
+    return _promoted_by_arrow(name, left, right, origins)
+
+
+def _common_number(left: pa.DataType, right: pa.DataType) -> pa.DataType | None:
+    kinds = (left, right)
+    if kinds in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
+        return pa.uint64()  # `build_column` chooses uint64 only for blocks whose values need it
+    if not any(map(pa.types.is_decimal, kinds)):
+        return None
+    if any(map(pa.types.is_floating, kinds)):
+        return pa.float64()
+    if not all(pa.types.is_decimal(kind) or pa.types.is_integer(kind) for kind in kinds):
+        return None
+    scale = max(getattr(kind, "scale", 0) for kind in kinds)
+    digits = scale + max(kind.precision - kind.scale if pa.types.is_decimal(kind) else 20 for kind in kinds)
+    is_wide = digits > 38 or any(map(pa.types.is_decimal256, kinds))
+    return (pa.decimal256 if is_wide else pa.decimal128)(min(digits, 76), scale)
+
+
+def _common_object(left: pa.DataType, right: pa.DataType) -> pa.DataType | None:
+    kinds = (left, right)
+    has_flat = any(map(is_flat, kinds))
+    if any(isinstance(kind, Objects) for kind in kinds) and (not has_flat or any(map(pa.types.is_time, kinds))):
         return Objects()
-    if any(isinstance(kind, Dicts) for kind in kinds) and not any(map(is_flat, kinds)):
+    if any(isinstance(kind, Dicts) for kind in kinds) and not has_flat:
         try:
-            return Dicts(common_type(name, arrow_type(left), arrow_type(right)))
+            return Dicts(common_type("", arrow_type(left), arrow_type(right)))
         except SchemaError:
             return Objects()
-    if any(map(pa.types.is_decimal, kinds)) and all(
-        pa.types.is_decimal(kind) or pa.types.is_integer(kind) for kind in kinds
-    ):
-        scale = max(getattr(kind, "scale", 0) for kind in kinds)
-        digits = scale + max(kind.precision - kind.scale if pa.types.is_decimal(kind) else 20 for kind in kinds)
-        is_wide = digits > 38 or any(map(pa.types.is_decimal256, kinds))
-        return (pa.decimal256 if is_wide else pa.decimal128)(min(digits, 76), scale)
-    for rich, plain in (kinds, kinds[::-1]):  # a function has rebuilt some of the cells, and passed on others
+    return None
+
+
+def _common_with_rebuilt(left: pa.DataType, right: pa.DataType) -> pa.DataType | None:
+    """Return the type of a column of which a function has rebuilt some cells, and passed on others."""
+    for rich, plain in ((left, right), (right, left)):
         if pa.types.is_map(rich) and plain == pa.list_(pa.null()):
             return rich
         if isinstance(rich, pa.UuidType) and plain == pa.binary():
             return plain
-    if getattr(left, "ordered", None) != getattr(right, "ordered", None):  # categories become their values
-        return common_type(name, *(kind.value_type if pa.types.is_dictionary(kind) else kind for kind in (left, right)))
-    if all(pa.types.is_timestamp(kind) and kind.tz for kind in (left, right)) and left.tz != right.tz:
-        return common_type(name, pa.timestamp(left.unit, "UTC"), pa.timestamp(right.unit, "UTC"))
-    tensors = sum(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in kinds)
-    if tensors and tensors + sum(map(is_any_list, kinds)) == len(kinds):
-        values = common_type(name, _element_type(left), _element_type(right), origins)
-        if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (left, right)) and left.shape == right.shape:
-            return pa.fixed_shape_tensor(values, left.shape)
-        return RaggedTensor(values)
+    return None
+
+
+def _common_tensor(left: pa.DataType, right: pa.DataType, values: pa.DataType) -> pa.DataType:
+    if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (left, right)) and left.shape == right.shape:
+        return pa.fixed_shape_tensor(values, left.shape)
+    return RaggedTensor(values)
+
+
+def _promoted_by_arrow(name: str, left: pa.DataType, right: pa.DataType, origins: tuple[str, str]) -> pa.DataType:
     try:
         merged = pa.unify_schemas([pa.schema({name: left}), pa.schema({name: right})], promote_options="permissive")
     except pa.ArrowInvalid, pa.ArrowTypeError:
