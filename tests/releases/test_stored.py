@@ -133,7 +133,7 @@ store.save("table", data.from_items([{"f": lambda x: x + 1}]).take_batch(batch_f
 table = store.load("table")
 assert data.from_arrow(table).take_all()[0]["f"](1) == 2
 stored._PYTHON = "3.99"
-with pytest.raises(ConfigError, match="load the table with that Python"):
+with pytest.raises(ConfigError, match="3.99 cannot run: convert it with migrate_python"):
     data.from_arrow(table).take_all()
 """
 
