@@ -1,8 +1,9 @@
 """Runs the benchmarks of docs/reference/performance.md, and rewrites its tables, its chart and the README's table.
 
-    python -m perf.report [--section TITLE ...] [--resume]      needs root
+    python -m perf.report [--resume]      needs root
 
 The page is the list of benchmarks: the commands in each console block under "Results" fill the table below that block.
+To publish another row of a command, add a row with its title to the table.
 Each runs in a network namespace that has only a loopback interface, because Ray probes outside addresses.
 """
 
@@ -28,7 +29,7 @@ README = ROOT / "README.md"
 CHART = ROOT / "docs/pictures/performance.png"
 OUTPUTS = ROOT / "build/benchmarks"
 BENCHMARK = re.compile(r"^```console\n(?P<commands>(?:\$ .*\n)+)```\n(?:\n(?:\|.*\n)+)?", re.MULTILINE)
-SECTION = re.compile(r"^### (?P<title>.*)\n(?P<note>\nMeasured on (?:.+\n)+)?(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)
+SECTION = re.compile(r"^### (?P<title>.*)\n(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)
 ROUNDS = re.compile(r"(?:(?<=--rounds )|(?<=--seeds ))\d+")
 ISOLATED = ["unshare", "--net", "sh", "-c", 'ip link set lo up && eval "$0"']
 PACKAGES = ("zmesh", "ray", "distributed", "joblib", "polars", "duckdb", "optuna", "torch", "uvicorn")
@@ -38,8 +39,8 @@ HEADLINES = (
     "No-op tasks/s",
     "Actor calls/s",
     "Overhead in small programs on one host, geometric mean of relative times",
-    "Data movement on 10 MB/s links, geometric mean of time / ideal",
-    "Arrays on unlimited links, geometric mean of time / ideal",
+    "Broadcast 15 MB, s",
+    "One array of 500 MB, s",
     "Share 64 MB with 8 tasks, ms",
     "Import, start and first result, ms",
     "Memory with two idle workers, MiB",
@@ -120,22 +121,16 @@ def rows_of(command: str, resume: bool) -> list[Row]:
     return [combine_rows(rows) for rows in zip(*runs, strict=True)]
 
 
-def measured(page: str, titles: list[str], description: str, resume: bool) -> str:
-    """Return the page with new tables in these sections, or in all if none is named.
-
-    The page describes the machine once. If that description changes, the other sections keep the former one.
-    """
-    former = split_at(page, "machine")[1].strip()
+def measured(page: str, description: str, resume: bool) -> str:
+    """Return the page with new figures in all rows, and this description of the machine."""
 
     def table(match: re.Match[str]) -> str:
         commands = ROUNDS.sub(lambda rounds: str(max(int(rounds[0]), ROUNDS_MIN)), match["commands"])
         rows = [row for line in commands.splitlines() for row in rows_of(line.removeprefix("$ "), resume)]
-        return f"```console\n{commands}```\n\n{merge(rows)}\n"
+        by_title = {row[""]: row for row in rows if "" in row}
+        return f"```console\n{commands}```\n\n{merge([by_title[row['']] for row in parse(match[0])])}\n"
 
     def section(match: re.Match[str]) -> str:
-        if titles and match["title"] not in titles:
-            note = match["note"] or ("" if former == description else f"\n{former}\n")
-            return f"### {match['title']}\n{note}{match['text']}"
         return f"### {match['title']}\n{BENCHMARK.sub(table, match['text'])}"
 
     return SECTION.sub(section, with_section(page, "machine", description))
@@ -182,7 +177,7 @@ def draw(page: str) -> None:
     from matplotlib.figure import Figure
 
     leads = {}
-    for title, _, text in SECTION.findall(page):
+    for title, text in SECTION.findall(page):
         if values := [outcome(row[LEAD]) for row in parse(text) if row.get(LEAD)]:
             leads[title] = values
     figure = Figure(figsize=(8, 1 + 0.32 * len(leads)), layout="constrained")
@@ -206,14 +201,12 @@ def main() -> None:
     """Measure, and rewrite the page, the chart and the README."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--resume", action="store_true", help="keep the results of an interrupted run")
-    titles = [title for title, *_ in SECTION.findall(PAGE.read_text())]
-    parser.add_argument("--section", nargs="+", default=[], choices=titles, help="measure only these")
     options = parser.parse_args()
     description = machine()  # a missing package fails now, not after an hour
     if not options.resume:
         for saved in OUTPUTS.glob("*.md"):
             saved.unlink()
-    page = measured(PAGE.read_text(), options.section, description, options.resume)
+    page = measured(PAGE.read_text(), description, options.resume)
     PAGE.write_text(page)
     README.write_text(with_section(README.read_text(), "headlines", headlines(page)))
     draw(page)

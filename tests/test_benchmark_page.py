@@ -41,21 +41,18 @@ def test_each_command_of_the_page_exists_and_has_a_table():
             assert (report.ROOT / (f"{second.replace('.', '/')}.py" if first == "-m" else first)).exists()
 
 
-def test_one_section_is_measured_in_three_rounds_with_the_spread(monkeypatch):
+def test_the_rows_of_the_page_are_measured_in_three_rounds_with_the_spread(monkeypatch):
     def output_of(command, _, run):
         peer = "| |" if command == "alone" else f"{18 + 2 * run} | 2.00x |"
-        return f"|  | zmesh | Ray | Lead |\n|-|-|-|-|\n| {command} | {9 + run} | {peer}\n"
+        return f"|  | zmesh | Ray | Lead |\n|-|-|-|-|\n| {command} | {9 + run} | {peer}\n| unpublished | 1 | | |\n"
 
     monkeypatch.setattr(report, "output_of", output_of)
-    page = "<!-- machine -->\nMeasured on a laptop.\n<!-- /machine -->\n### Other\n\n```console\n$ c\n```\n\n"
-    page += "### One\n\n```console\n$ a\n$ b --rounds 1\n$ alone\n```\n"
-    for machine in ("a desktop", "a server"):
-        page = report.measured(page, ["One"], f"Measured on {machine}.", resume=False)
-    assert "### Other\n\nMeasured on a laptop.\n\n```console\n$ c\n```\n\n### One\n\n```" in page
+    page = "<!-- machine -->\nMeasured on a laptop.\n<!-- /machine -->\n"
+    page += "### One\n\n```console\n$ a\n$ b --rounds 1\n$ alone\n```\n\n| |\n|-|\n| a |\n| b --rounds 3 |\n| alone |\n"
+    page = report.measured(page, "Measured on a server.", resume=False)
     assert {row[""]: row["zmesh"] for row in report.parse(page)} == {
         "a": "10.0 ±10%",
         "b --rounds 3": "9",
         "alone": "9",
     }
-    page = report.measured(page, ["Other"], "Measured on a server.", resume=False)
     assert page.count("Measured on") == page.count("a server") == 1

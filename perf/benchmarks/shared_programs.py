@@ -273,7 +273,7 @@ def main() -> None:
     parser.add_argument("--limit", type=float, default=12, help="the seconds after which sshfs is stopped")
     given = parser.parse_args()
     given.systems = [OURS, IDEAL, *given.peers]
-    rows, costs = [["Seconds", *given.systems, f"{OURS} / {IDEAL}"]], [["A file of 1 GB", "MB/s", "CPU s/GB"]]
+    rows, costs = [["", *given.systems, f"{OURS} / {IDEAL}"]], [["A file of 1 GB", "MB/s", "CPU s/GB"]]
     for round_trip_ms in given.round_trips:
         with contextlib.ExitStack() as stack:
             setting = Setting(stack, round_trip_ms, None)
