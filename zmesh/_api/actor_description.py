@@ -42,11 +42,10 @@ class Description:
     service: str = ""
 
 
-def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
-    """Return whether the actor has async methods, and the Description for its handles."""
+def _methods_of(cls: type[Any], groups: tuple[str, ...]) -> tuple[bool, dict[str, Any]]:
+    """Return whether a class has async methods, and `Description.methods`."""
     methods = {name: (MethodOptions(), False, signatures.ANY) for name in BUILT_IN_METHODS}
     is_async = False
-    groups = tuple(options.concurrency_groups or ())
     for name in dir(cls):
         function = getattr(cls, name, None)
         if not callable(function) or (name.startswith("__") and name in vars(object)) or inspect.isclass(function):
@@ -61,6 +60,13 @@ def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
     for name, (method_options, streams, signature) in methods.items():
         entry = distinct.setdefault(method_options, method_options), streams, distinct.setdefault(signature, signature)
         methods[name] = distinct.setdefault(entry, entry)
+    return is_async, methods
+
+
+def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
+    """Return whether the actor has async methods, and the Description for its handles."""
+    groups = tuple(options.concurrency_groups or ())
+    is_async, methods = _methods_of(cls, groups)
     concurrency = options.max_concurrency or (ASYNC_CONCURRENCY if is_async else 1)
     ordered = concurrency == 1 and not groups
     is_internal = is_async and any(is_zmesh_module(str(base.__module__)) for base in cls.__mro__)

@@ -232,6 +232,17 @@ def init_for_commands(address: str | None, directories: Sequence[str], *, worker
             _start_session(arguments, None, False, worker_ahead=worker_ahead, directories=directories)
 
 
+def _inherit_from_parent(arguments: dict[str, Any], ignore_reinit_error: bool) -> tuple[dict[str, Any], str | None]:
+    """Return the arguments of `init`, and in a forked child that can use its parent's node, that node's directory."""
+    parent = getattr(_session_module(), "inherited", None)
+    if parent is None or (not ignore_reinit_error and init_settings.needs_different_node(arguments, _init_arguments)):
+        return arguments, None
+    inherited = {"namespace": parent.actors.namespace, "runtime_env": parent.environments.here}
+    inherited["ray_semantics"] = parent.has_ray_semantics()
+    arguments = _init_arguments | {name: value for name, value in inherited.items() if value} | arguments
+    return arguments, parent.information.get("run_dir")
+
+
 def _start_session(
     arguments: dict[str, Any],
     logging_level: int | str | None,
@@ -247,14 +258,7 @@ def _start_session(
         _session.shutdown()
         _session = None
     init_settings.set_logging_level(logging_level)
-    parent, parent_node = getattr(_session_module(), "inherited", None), None
-    if parent is not None and (
-        ignore_reinit_error or not init_settings.needs_different_node(arguments, _init_arguments)
-    ):
-        inherited = {"namespace": parent.actors.namespace, "runtime_env": parent.environments.here}
-        inherited["ray_semantics"] = parent.has_ray_semantics()
-        arguments = _init_arguments | {name: value for name, value in inherited.items() if value} | arguments
-        parent_node = parent.information.get("run_dir")
+    arguments, parent_node = _inherit_from_parent(arguments, ignore_reinit_error)
     environment = _environment(arguments["runtime_env"]) if "runtime_env" in arguments else None
     if JOB_CONFIG_VARIABLE in os.environ and "ZMESH_JOB" in os.environ and not (any_python or arguments.get("local")):
         environment = _within_job(environment or {})

@@ -133,7 +133,9 @@ def _read(path: str, directory: str) -> Iterator[_Rule]:
         # Git takes indentation and trailing tabs for a part of the name. They are rarely meant so, and a file that
         # was meant to be excluded must not be uploaded: both readings apply.
         trimmed = re.sub(r"(\\.)|\A\s+|\s+\Z", r"\1", line)
-        for text in dict.fromkeys([exact, trimmed] if trimmed and not trimmed.startswith("#") else []):
+        if not trimmed or trimmed.startswith("#"):
+            continue
+        for text in dict.fromkeys([exact, trimmed]):
             try:
                 yield _rule(text, directory)
             except ValueError as error:

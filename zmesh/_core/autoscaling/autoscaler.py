@@ -153,15 +153,20 @@ class Autoscaler:
 
     def _request(self, peer: PeerID, message: PoolRequest, now: float) -> None:
         self._now = now
-        if not message.name:
-            why = CUT_OFF if self._may_be_partitioned(now) else ""
-            pools = [
-                dataclasses.replace(pool, why=why or pool.why or self._backoff_reason(pool, now))
-                for pool in self.known.values()
-                if not pool.removed or pool.why
-            ]
-            self._effects.append(Send(peer, PoolReply(message.request, [_packed(pool) for pool in pools])))
-            return
+        reply = self._configure(message, now) if message.name else self._list_pools(message, now)
+        self._effects.append(Send(peer, reply))
+
+    def _list_pools(self, message: PoolRequest, now: float) -> PoolReply:
+        why = CUT_OFF if self._may_be_partitioned(now) else ""
+        pools = [
+            dataclasses.replace(pool, why=why or pool.why or self._backoff_reason(pool, now))
+            for pool in self.known.values()
+            if not pool.removed or pool.why
+        ]
+        return PoolReply(message.request, [_packed(pool) for pool in pools])
+
+    def _configure(self, message: PoolRequest, now: float) -> PoolReply:
+        """Apply the settings of a pool, or name the member that leads it."""
         requested = Pool(**{name: getattr(message, name) for name in _SETTINGS})
         known = self.known.get(requested.name)
         statuses = self._members()
@@ -171,17 +176,16 @@ class Autoscaler:
             leader = self._node if self._node in eligible else eligible[0]
         if not leader:
             text = "no live member can lead this pool: none has the labels in `where`"
-            self._effects.append(Send(peer, PoolReply(message.request, [], b"", text)))
-        elif leader != self._node:
-            self._effects.append(Send(peer, PoolReply(message.request, [], leader)))
-        else:
-            old = known or dataclasses.replace(requested, keepers=[], hosts=[], is_labelled=True)
-            self._inherit_orders(old)
-            kept = {name: getattr(old, name) for name in ("keepers", "number", "came_s", "hosts", "version")}
-            kept["is_labelled"] = old.is_labelled and "{up}" in requested.start
-            self._change(dataclasses.replace(requested, failed_s=0, stuck=False, **kept), statuses, now)
-            self._wake(now)
-            self._effects.append(Send(peer, PoolReply(message.request, [_packed(self.known[requested.name])])))
+            return PoolReply(message.request, [], b"", text)
+        if leader != self._node:
+            return PoolReply(message.request, [], leader)
+        old = known or dataclasses.replace(requested, keepers=[], hosts=[], is_labelled=True)
+        self._inherit_orders(old)
+        kept = {name: getattr(old, name) for name in ("keepers", "number", "came_s", "hosts", "version")}
+        kept["is_labelled"] = old.is_labelled and "{up}" in requested.start
+        self._change(dataclasses.replace(requested, failed_s=0, stuck=False, **kept), statuses, now)
+        self._wake(now)
+        return PoolReply(message.request, [_packed(self.known[requested.name])])
 
     def _backoff_reason(self, pool: Pool, now: float) -> str:
         """Return a message if the pool is backing off because a host was late or useless, and otherwise ""."""
@@ -543,15 +547,19 @@ class Autoscaler:
             self._start_errors[name] = error
         elif state == ORDERED or pool.removed:
             self._start_errors.pop(name, None)
+        self._update_host(pool, number, state, error, now)
+
+    def _update_host(self, pool: Pool, number: int, state: str, error: str, now: float) -> None:
+        """Record that a host's command has ended, with an error or "". A host that has been stopped is removed."""
         hosts: list[Host] = []
         for host in _hosts(pool):
             if host.number != number or host.state != state:
                 hosts.append(host)
             elif state == ORDERED:  # keep the host, which may join even if its start command has failed
-                hosts.append(host._replace(error=error, failures=host.failures + 1 if code else 0))
-            elif code:
+                hosts.append(host._replace(error=error, failures=host.failures + 1 if error else 0))
+            elif error:
                 if self._is_leaving:
-                    self._unstopped[f"{name}-{number}"] = True
+                    self._unstopped[f"{pool.name}-{number}"] = True
                 failures = min(host.failures + 1, STOP_FAILURES_MAX)
                 hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), error=error))
         if hosts != list(pool.hosts):

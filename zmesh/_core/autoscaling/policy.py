@@ -271,12 +271,8 @@ def _mark_useless(
             continue
         member = alive[host.node]
         lacks = [shape for shape in shapes if not slots(member.total, shape)]
-        if any(shape in unplaced for shape in lacks):
-            needs = amounts_of(next(shape for shape in lacks if shape in unplaced))
-            error = f"it lacks resources that the pool promises: work needs {needs}, it has {amounts_of(member.total)}"
-        elif min(stalled_s, member.idle_s) >= max(pool.idle_s, STALL_MIN_S):
-            error = "it stayed idle although work waited: compare its Python version and resources in `zmesh status`"
-        else:
+        error = _why_useless(pool, member, unplaced, stalled_s)
+        if not error:
             if shapes and not lacks and pool.failed_s < host.since_s < wall_s - pool.idle_s - 2 * STALL_MIN_S:
                 useless = 0  # this later host would have been found useless by now
             continue
@@ -286,6 +282,16 @@ def _mark_useless(
         if not (is_backing_off and pool.useless and lacks and host.since_s > pool.failed_s + LATE_FACTOR * pool.boot_s):
             pool = _after_failure(pool, host, wall_s)  # unless it was ordered for other work, during the backoff
     return dataclasses.replace(pool, hosts=[*hosts], useless=useless)
+
+
+def _why_useless(pool: Pool, member: Member, unplaced: list[Shape], stalled_s: float) -> str:
+    """Return the error of a useless host, or "". No live member can run the work in `unplaced`."""
+    if unplaced:
+        needs = amounts_of(unplaced[0])
+        return f"it lacks resources that the pool promises: work needs {needs}, it has {amounts_of(member.total)}"
+    if min(stalled_s, member.idle_s) >= max(pool.idle_s, STALL_MIN_S):
+        return "it stayed idle although work waited: compare its Python version and resources in `zmesh status`"
+    return ""
 
 
 def _working_despite_backoff(pool: Pool, hosts: list[Host], alive: dict[NodeID, Member], wall_s: int) -> list[Member]:

@@ -476,6 +476,20 @@ class Membership:
                 row.node, row.address, JoinRefused(message.cluster, self.me.node, row.node, why, __version__)
             )
 
+    def _merge_row(self, row: Row, sender: NodeID, now: float, *, is_from_guest: bool) -> None:
+        """Merge one row of another node's table."""
+        known = self.members.get(row.node)
+        if is_from_guest and known is None and row.alive and row.node != self.me.node:
+            # The member may have left and been forgotten while the guest was offline. Its row would displace a live
+            # node at the same address.
+            doubt = [ROW, row.at(row.inc, SUSPECT).packed(), self.me.node, 0, False]
+            self._sender.send_to(sender, News(self._cluster, self.me.node, 0, [doubt]))
+            return
+        # A DEAD row in another table may be stale. Downgrade it to a suspicion, which the member can refute.
+        if row.state == DEAD and (row.node == self.me.node or (known is not None and known.alive)):
+            row = row.at(row.inc, SUSPECT)
+        self._on_row_rumour(row, sender, 0, False, now)
+
     def _rows(self, sender: NodeID, message: Rows, now: float) -> None:
         address: Address | None = None
         is_from_guest = sender in self.members and bool(self.members[sender].row.relay)
@@ -486,17 +500,7 @@ class Membership:
                 continue
             if row.node == sender:
                 address = row.address
-            known = self.members.get(row.node)
-            if is_from_guest and known is None and row.alive and row.node != self.me.node:
-                # The member may have left and been forgotten while the guest was offline. Its row would displace a live
-                # node at the same address.
-                doubt = [ROW, row.at(row.inc, SUSPECT).packed(), self.me.node, 0, False]
-                self._sender.send_to(sender, News(self._cluster, self.me.node, 0, [doubt]))
-                continue
-            # A DEAD row in another table may be stale. Downgrade it to a suspicion, which the member can refute.
-            if row.state == DEAD and (row.node == self.me.node or (known is not None and known.alive)):
-                row = row.at(row.inc, SUSPECT)
-            self._on_row_rumour(row, sender, 0, False, now)
+            self._merge_row(row, sender, now, is_from_guest=is_from_guest)
         member = self.members.get(sender)
         if address is None and member is not None:
             address = member.row.address

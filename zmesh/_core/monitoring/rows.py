@@ -219,14 +219,15 @@ def pick(
     if isinstance(chosen, range) and count <= limit:
         return data, 0
     numbers = list(chosen)
-    if len(numbers) <= limit:
-        return b"".join(data[at * RUN_BYTES : (at + 1) * RUN_BYTES] for at in numbers), 0
-    failed = [at for at in numbers if column[at] in (FAILED, DIED, RUNS)]  # a run in progress is the newest
-    others = [at for at in numbers if column[at] not in (FAILED, DIED, RUNS)]
-    failed = failed[len(failed) - min(limit, len(failed)) :]
-    others = others[len(others) - min(limit - len(failed), len(others)) :]
-    kept = sorted(failed + others)
+    kept = numbers if len(numbers) <= limit else _most_relevant(numbers, column, limit)
     return b"".join(data[at * RUN_BYTES : (at + 1) * RUN_BYTES] for at in kept), len(numbers) - len(kept)
+
+
+def _most_relevant(numbers: list[int], outcomes: bytes, limit: int) -> list[int]:
+    """Return the newest `limit` runs, in order. Unfinished and failed ones displace all others."""
+    failed = [at for at in numbers if outcomes[at] in (FAILED, DIED, RUNS)]  # a run in progress is the newest
+    others = [at for at in numbers if outcomes[at] not in (FAILED, DIED, RUNS)]
+    return sorted([*others, *failed][len(numbers) - limit :])
 
 
 def _find_all(data: bytes, wanted: bytes) -> list[int]:

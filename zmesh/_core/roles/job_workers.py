@@ -176,11 +176,11 @@ class JobWorkers:
     def _replace_leaking(self, used: float, inspect: Inspect) -> None:
         """When memory runs low, have the workers that keep growing exit after their current call."""
         workers, steady_at = self._matchmaking.workers, self._memory_monitor.steady_at
-        samples = {
-            worker.peer: ((box.owner, box.seq, box.call), inspect(worker.pid, worker.slot)[0])
-            for worker in (workers.values() if used >= steady_at / 2 else ())
-            if worker.pid and not worker.is_leaking and (box := self._host.black_box(worker.slot)) is not None
-        }
+        samples = {}
+        if used >= steady_at / 2:
+            for worker in workers.values():
+                if worker.pid and not worker.is_leaking and (box := self._host.black_box(worker.slot)) is not None:
+                    samples[worker.peer] = (box.owner, box.seq, box.call), inspect(worker.pid, worker.slot)[0]
         for worker in (workers[peer] for peer in self._leaks.sample(samples) if used >= steady_at):
             worker.is_leaking = True
             if worker.hosts_actor:

@@ -71,18 +71,22 @@ class AbsentPrograms:
         if not (before or nodes):
             return
         workers = [worker for worker in self._matchmaking.workers.values() if worker.allocation is not None]
-        for worker in workers:
-            if worker.hosts_actor and (worker.job not in self or worker.peer in self._asked):
-                # An actor that is too busy to reply is not idle.
-                self._matchmaking.set_stalled(worker, self.is_paused(worker), now)
+        self._poll_actors([worker for worker in workers if worker.hosts_actor], now)
         theirs = [worker for worker in workers if worker.job in self]
-        actors = [worker.peer for worker in theirs if worker.hosts_actor]
-        self._effects += [Send(peer, AskIdle()) for peer in actors if peer not in self._asked]
-        self._asked = dict.fromkeys(actors, True)
         self._idle_s = {worker.peer: self._idle_s.get(worker.peer, now) for worker in theirs if self._is_idle(worker)}
         for node, since_s in nodes.items():
             if now - since_s >= RECLAIM_AFTER_S:
                 self._reclaim(node, [worker for worker in theirs if worker.job.startswith(node)], now)
+
+    def _poll_actors(self, workers: list[Worker], now: float) -> None:
+        """Ask the actors of absent programs whether they are idle, unless the last question is still open."""
+        for worker in workers:
+            if worker.job not in self or worker.peer in self._asked:
+                # An actor that is too busy to reply is not idle.
+                self._matchmaking.set_stalled(worker, self.is_paused(worker), now)
+        actors = [worker.peer for worker in workers if worker.job in self]
+        self._effects += [Send(peer, AskIdle()) for peer in actors if peer not in self._asked]
+        self._asked = dict.fromkeys(actors, True)
 
     def _replied(self, peer: PeerID, message: Idle, now: float) -> None:
         worker = self._matchmaking.workers.get(peer)

@@ -97,10 +97,10 @@ class Preemption:
             return []
         coming: Shape = {}
         chosen: list[Worker] = []
-        for worker in [
-            *self._parked_candidates(demand, now),
-            *(() if demand.is_remote else self._over_share_candidates(demand, now)),
-        ]:
+        candidates = list(self._parked_candidates(demand, now))
+        if not demand.is_remote:
+            candidates += self._over_share_candidates(demand, now)
+        for worker in candidates:
             if self._fits_with(demand.needs, coming):
                 break
             if worker not in chosen and self._frees_needed(worker, demand.needs, coming):

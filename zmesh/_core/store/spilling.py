@@ -522,9 +522,18 @@ class Spilling:
             self._again_s = self._disk_retry_s
             return
         self._quota_error = ""
+        chosen = self._choose_to_spill(need, now, is_waiting=waiting > 0)
         asked: dict[PeerID, list[int]] = {}
+        for segment, cell in chosen:
+            for peer in cell.mappers:
+                asked.setdefault(peer, []).append(segment)
+        self._orders += [AskUnmap(peer, segments) for peer, segments in asked.items()]
+        for segment, cell in chosen:
+            self._spill_if_unmapped(segment, cell, now)
+
+    def _choose_to_spill(self, need: int, now: float, *, is_waiting: bool) -> list[tuple[int, SegmentState]]:
+        """Mark segments of `need` bytes as wanted, and return them. If they fall short, set when to try again."""
         chosen = []
-        is_waiting = waiting > 0
         self._review_busy(now, is_waiting=is_waiting)
         while self._candidates and need > 0 and len(self._wanted) < WANTED_MAX:
             segment, cell = next(iter(self._candidates.items()))
@@ -535,8 +544,6 @@ class Spilling:
                     break
                 cell.wanted, cell.asked_s = True, now
                 self._wanted[segment] = cell
-                for peer in cell.mappers:
-                    asked.setdefault(peer, []).append(segment)
                 chosen.append((segment, cell))
                 need -= cell.size
             del self._candidates[segment]
@@ -546,9 +553,7 @@ class Spilling:
             self._again_s = now
         elif need > 0 and self._busy:
             self._again_s = self._next_round_s(is_waiting=is_waiting)
-        self._orders += [AskUnmap(peer, segments) for peer, segments in asked.items()]
-        for segment, cell in chosen:
-            self._spill_if_unmapped(segment, cell, now)
+        return chosen
 
     def _bytes_to_spill(self, waiting: int) -> int:
         """Return how much more must be selected, given the bytes that writers are waiting for."""

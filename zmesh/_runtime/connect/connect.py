@@ -81,19 +81,16 @@ def connect(
     preload, worker_ahead = settings.pop("preload", ()), settings.pop("worker_ahead", False)
     named, directories, is_fenced = settings.pop("share", ([], (), False))
     share = share_settings.describe(named)
-    remote = parse_remote_address(name)
-    node = None
+    remote, node = _remote_addresses(name), None
     record = rundir.running(parent_node) if parent_node else None
-    if record is None and remote is not None:
-        exports = {"exports": bool(share or directories)}
-        node = _start_guest(_remote_addresses(name), settings | _offline_settings() | exports, key_file)
-        record = node.record
-    elif record is None and name != "local":
-        record = rundir.find("default" if name in (None, "auto") else str(name))
-        if record is None and name is not None:
-            raise NotRunningError(_not_running_message("default" if name == "auto" else str(name)))
+    if record is None and not remote:
+        record = _find_node(name)
     if record is None:
-        node = processes.start_node(settings, private=True, meanwhile=_import_session)
+        if remote:
+            exports = {"exports": bool(share or directories)}
+            node = _start_guest(remote, settings | _offline_settings() | exports, key_file)
+        else:
+            node = processes.start_node(settings, private=True, meanwhile=_import_session)
         record = node.record
     rundir.check_version(record, "this program")
     if not worker_ahead:  # shell jobs run no faster with short time slices, and setting them needs a slow import
@@ -117,10 +114,8 @@ def connect(
         link.close()
         raise
     try:
-        if remote is not None:
-            from zmesh._runtime.host import machine
-
-            session.information["address"] = ",".join(machine.format_address(*one) for one in _remote_addresses(name))
+        if remote:
+            session.information["address"] = _format_addresses(remote)
         session.greet()
     except BaseException:
         session.shutdown()
@@ -168,6 +163,23 @@ def observe(name: str) -> "Session":
         session.shutdown()
         raise
     return session
+
+
+def _find_node(name: str | None) -> dict[str, Any] | None:
+    """Return the record of the node on this host that `name` selects, or None if a private one should be started."""
+    if name == "local":
+        return None
+    full_name = "default" if name in (None, "auto") else str(name)
+    record = rundir.find(full_name)
+    if record is None and name is not None:
+        raise NotRunningError(_not_running_message(full_name))
+    return record
+
+
+def _format_addresses(addresses: list[tuple[str, int]]) -> str:
+    from zmesh._runtime.host import machine
+
+    return ",".join(machine.format_address(*address) for address in addresses)
 
 
 def _start_guest(

@@ -52,16 +52,26 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
         "GPU": len(gpus.visible()) if settings.get("num_gpus") is None else settings["num_gpus"],
         "memory": usable_bytes if settings.get("memory") is None else settings["memory"],
     }
-    for name in settings.get("resources") or {}:
-        if name in amounts:
-            raise ConfigError(f"resources must not contain {name!r}: use the option {_OPTIONS[name]}")
-        if is_constraint(name):
-            raise ConfigError(f"{name!r} cannot be the name of a resource: to label a node, use --label KEY=VALUE")
-        if "@" in name:
-            raise ConfigError(f"the name of a resource must not contain '@', as {name!r} does")
-        if not is_text(name):
-            raise ConfigError(f"the name of a resource must be a string that can be encoded as UTF-8, not {name!r}")
-    amounts = (accelerators() if amounts["GPU"] else {}) | amounts | (settings.get("resources") or {})
+    custom = settings.get("resources") or {}
+    for name in custom:
+        _check_custom_name(name)
+    amounts = (accelerators() if amounts["GPU"] else {}) | amounts | custom
+    _check_amounts(amounts)
+    return {name: round(amount * UNIT) for name, amount in amounts.items() if amount} | _label_resources(settings)
+
+
+def _check_custom_name(name: str) -> None:
+    if name in _OPTIONS:
+        raise ConfigError(f"resources must not contain {name!r}: use the option {_OPTIONS[name]}")
+    if is_constraint(name):
+        raise ConfigError(f"{name!r} cannot be the name of a resource: to label a node, use --label KEY=VALUE")
+    if "@" in name:
+        raise ConfigError(f"the name of a resource must not contain '@', as {name!r} does")
+    if not is_text(name):
+        raise ConfigError(f"the name of a resource must be a string that can be encoded as UTF-8, not {name!r}")
+
+
+def _check_amounts(amounts: dict[str, Any]) -> None:
     if isinstance(amounts["GPU"], float) and amounts["GPU"] != int(amounts["GPU"]):
         raise ConfigError(f"num_gpus of a node must be an integer; got {amounts['GPU']!r}")
     for name, amount in amounts.items():
@@ -73,7 +83,6 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
             f"num_gpus is {amounts['GPU']:g}, but {variable}={os.environ[variable]} names only {len(gpus.visible())}: "
             f"lower num_gpus, or name more GPUs in {variable}"
         )
-    return {name: round(amount * UNIT) for name, amount in amounts.items() if amount} | _label_resources(settings)
 
 
 def _label_resources(settings: dict[str, Any]) -> dict[str, int]:

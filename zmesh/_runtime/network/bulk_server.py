@@ -224,8 +224,10 @@ class BulkServer:
 
     def fail_requests(self, oid: ObjectID, error: str) -> None:
         """Answer all pending requests for an object with an error, because this host has failed to fetch the object."""
-        mapped = self._segments.objects.get(oid)
-        for request in self._opening.pop(oid, []) + (mapped.parked if mapped is not None else []):
+        requests = self._opening.pop(oid, [])
+        if (mapped := self._segments.objects.get(oid)) is not None:
+            requests += mapped.parked
+        for request in requests:
             self._send_status(request.client, wire.ERROR, oid, error.encode())
 
     # Replies.

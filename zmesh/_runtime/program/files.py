@@ -144,6 +144,14 @@ class ProgramFiles:
 
     def _set_import_path(self) -> None:
         sys.path[:] = [path for path in sys.path if path not in self._added]
+        first, last = self._entries_of_driver()
+        self._added = [path for path in (*first, *last) if path not in sys.path]
+        sys.path[:] = list(dict.fromkeys([*first, *sys.path, *last]))
+        if self.elsewhere and "PYTHONPATH" in os.environ:
+            self._set_python_path()
+
+    def _entries_of_driver(self) -> tuple[list[str], list[str]]:
+        """Return the entries to put before this worker's own import path, and those to put after it."""
         # What `zmesh up --install` has built comes first. This host may have anything at the paths of the driver's.
         prefers_own = self.elsewhere and os.path.exists(f"{sys.prefix}/zmesh.json")
         first: list[str] = []
@@ -157,10 +165,7 @@ class ProgramFiles:
                     (last if prefers_own else first).append(path)
             elif entry := self._entry_for(path):
                 (last if self.elsewhere and is_editable and not shared.contains(entry) else first).append(entry)
-        self._added = [path for path in (*first, *last) if path not in sys.path]
-        sys.path[:] = list(dict.fromkeys([*first, *sys.path, *last]))
-        if self.elsewhere and "PYTHONPATH" in os.environ:
-            self._set_python_path()
+        return first, last
 
     def _set_python_path(self) -> None:
         """Give subprocesses this worker's stand-ins for the driver's entries. Searching those may fail the task."""

@@ -49,10 +49,7 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
     """
     seen: set[str] = set()
     todo = list(values)
-    declaring = [
-        item for item in todo if "__preload__" in vars(item if isinstance(item, type | FunctionType) else type(item))
-    ]
-    declared = [item for value in declaring for item in value.__preload__]
+    declared = [item for value in todo for item in _declared_by(value)]
     packages: dict[str, None] = dict.fromkeys(item for item in declared if isinstance(item, str))
     todo += [item for item in declared if not isinstance(item, str)]
     modules: list[str] = []
@@ -73,6 +70,12 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
         elif path and is_user_file(path) and package != "__main__":
             todo += vars(sys.modules[name]).values()
     return list(packages | dict.fromkeys(modules[:MODULES_MAX]))
+
+
+def _declared_by(value: Any) -> Any:
+    """Return the `__preload__` that a function, a class or the class of an object defines itself."""
+    owner = value if isinstance(value, type | FunctionType) else type(value)
+    return value.__preload__ if "__preload__" in vars(owner) else ()
 
 
 def referenced_values(roots: Iterable[Any]) -> list[Any]:

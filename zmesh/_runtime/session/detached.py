@@ -24,7 +24,7 @@ from zmesh._base.lazy import Injected
 from zmesh._base.own_work import OWN
 from zmesh._core.actors.last_state import MOVE
 from zmesh._core.effects import Send, Warn
-from zmesh._core.records import QUEUED, Actor, Entry, Handle, Inputs, Spec
+from zmesh._core.records import QUEUED, Actor, Creation, Entry, Handle, Inputs, Spec
 from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.shapes import group_of, host_of, without_environment
 from zmesh._options.limits import STREAMING, lasting_namespace
@@ -192,16 +192,8 @@ class Owner:
         """
         session = self._session
         core, actors = session.core, session.actors
-        if session.job != core.me:
-            session.join(core.me, None)
-            with session.reactor.turn():
-                core.effects.append(Send(core.node, Outlive(request.job_config or {})))
-                core.tasks.unhandled.report_immediately()
         key, is_restart = request.key, request.job_config is not None
-        # When restarting, keep an actor pending even if no live node can run it, instead of failing it. The only
-        # suitable host may be restarting too.
-        if is_restart:
-            core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
+        _become_own_program(session, request.job_config)
         _, name = request.full_name
         ready = [ref for ref, is_ready in zip(deps, request.ready_deps, strict=True) if is_ready]
         self._copy_arguments(session, ready, name)
@@ -217,27 +209,24 @@ class Owner:
                 spec, request.args, inputs, 0, name=spec.name, ordered=request.ordered, key=key
             )
         entry, description, created = actors.start_named(handle, request.full_name, request.description)
-        if created:
-            with session.reactor.turn():
-                core.actors.keep(handle)
-        if created and len(ready) < len(deps):
+        if not created:
+            return ObjectRef(entry, session), description, False, []
+        with session.reactor.turn():
+            core.actors.keep(handle)
+        if len(ready) < len(deps):
             pending = [ref for ref in deps if ref not in ready]
             threading.Thread(target=self._copy_pending_arguments, args=(session, pending, name), daemon=True).start()
         ref: ObjectRef[Any] = ObjectRef(entry, session)
         warnings = []
-        if created and key.startswith(DURABLE_MARK) and not is_restart:
+        if key.startswith(DURABLE_MARK) and not is_restart:
             try:
                 replicated = request._replace(job_config=for_other_nodes(session.environments.job_config))
                 records_of(session).add_actor(ref.binary(), replicated, deps, held)
             except MeshError as error:
                 warnings.append(f"the detached actor {name!r} cannot move to another node if its own stops: {error}")
-        # Wait until the actor's resources are allocated. Otherwise the driver could see them as free, and choose this
-        # host for its next detached actor too.
-        if created and request.fits_now:
-            creation, deadline = handle.actor.creation, time.monotonic() + ALLOCATION_TIMEOUT_S
-            while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
-                time.sleep(0.01)
-        return ref, description, created, warnings
+        if request.fits_now:
+            _await_allocation(handle.actor.creation)
+        return ref, description, True, warnings
 
     @staticmethod
     def _copy_arguments(session: "SessionInterface", refs: list[ObjectRef[Any]], name: str) -> None:
@@ -453,3 +442,27 @@ class Detached:
 
 def _constraint_for(node: NodeID) -> Shape:
     return {f"{NODE}{node.hex()}": 1}
+
+
+def _become_own_program(session: "SessionInterface", restarted_config: dict[str, Any] | None) -> None:
+    """Make an owner outlive its driver. `restarted_config` is the program's job config, if this is a restart."""
+    core = session.core
+    if session.job != core.me:
+        session.join(core.me, None)
+        with session.reactor.turn():
+            core.effects.append(Send(core.node, Outlive(restarted_config or {})))
+            core.tasks.unhandled.report_immediately()
+    # When restarting, keep an actor pending even if no live node can run it, instead of failing it. The only suitable
+    # host may be restarting too.
+    if restarted_config is not None:
+        core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
+
+
+def _await_allocation(creation: Creation | None) -> None:
+    """Wait until an actor's resources are allocated.
+
+    Otherwise the driver could see them as free, and choose this host for its next detached actor too.
+    """
+    deadline = time.monotonic() + ALLOCATION_TIMEOUT_S
+    while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
+        time.sleep(0.01)

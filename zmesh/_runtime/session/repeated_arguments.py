@@ -122,16 +122,7 @@ class RepeatedArguments:
             self._remember({part.fingerprint: earlier.get(part.fingerprint) for part in parts})
         if _size(known) <= self.bytes_min:
             return packed, None, []
-        bases: list[ObjectRef[Any]] = []
-        sources: dict[Place, tuple[int, Place]] = {}  # the index of each repeated part's base, and its place there
-        candidates: dict[Entry, list[tuple[Part, list[Place]]]] = {}
-        for part in known:
-            if (found := earlier[part.fingerprint]) is not None and (entry := found.entry()) is not None:
-                candidates.setdefault(entry, []).append((part, found.places))
-        for entry, wanted in candidates.items():
-            if (base := self._claim(entry)) is not None and (equal := self._equal_parts(base, wanted)):
-                sources |= {place: (len(bases), there) for place, there in equal.items()}
-                bases.append(base)
+        bases, sources = self._find_in_earlier_calls(known, earlier)
         rest = [part for part in known if part.place not in sources]
         if _size(rest) > self.bytes_min and (base := self._store(Packed([b"."], [p.data for p in rest], [], 0))):
             self._note(base._entry, [part._replace(place=index) for index, part in enumerate(rest)])
@@ -142,6 +133,22 @@ class RepeatedArguments:
         self._hold(bases)
         layout = LAYOUT + pickle.dumps((sources, any(buffer.readonly for buffer in packed.buffers)))
         return _without(packed, sources), Entry(0, 0, INLINE, layout), bases
+
+    def _find_in_earlier_calls(
+        self, parts: list[Part], earlier: dict[Fingerprint, Earlier | None]
+    ) -> tuple[list[ObjectRef[Any]], dict[Place, tuple[int, Place]]]:
+        """Return the stored objects that have some of the parts, and for each such part their index and its place."""
+        candidates: dict[Entry, list[tuple[Part, list[Place]]]] = {}
+        for part in parts:
+            if (found := earlier[part.fingerprint]) is not None and (entry := found.entry()) is not None:
+                candidates.setdefault(entry, []).append((part, found.places))
+        bases: list[ObjectRef[Any]] = []
+        sources: dict[Place, tuple[int, Place]] = {}
+        for entry, wanted in candidates.items():
+            if (base := self._claim(entry)) is not None and (equal := self._equal_parts(base, wanted)):
+                sources |= {place: (len(bases), there) for place, there in equal.items()}
+                bases.append(base)
+        return bases, sources
 
     def stored(self, packed: Packed, entry: Entry) -> None:
         """Record that an object contains a call, so that later calls can refer to its parts."""

@@ -47,6 +47,14 @@ def main() -> None:
         os._exit(0)
 
 
+def _wait(fds: list[int], writers: list[int], *timeouts_s: float | None) -> list[tuple[int, int]]:
+    """Return the events of a poll that ends with the shortest of the timeouts."""
+    poll = select.poll()
+    for fd in fds:
+        poll.register(fd, select.POLLIN | select.POLLOUT if fd in writers else select.POLLIN)
+    return poll.poll(min([1000 * seconds for seconds in timeouts_s if seconds is not None], default=None))
+
+
 def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStack) -> None:
     link = channel.link.fileno()
     received: list[tuple[bytes, bytes]] = []
@@ -68,13 +76,9 @@ def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStac
                 role.receive(node, frame, lanes.now)
         role_s = role.poll(monotonic())
         peers, writers, lanes_s = lanes.poll()
-        timeout_s = role_s if lanes_s is None else lanes_s if role_s is None else min(role_s, lanes_s)
         if channel.unsent:
             writers.append(link)
-        poll = select.poll()
-        for fd in link, *readers, *peers:
-            poll.register(fd, select.POLLIN | select.POLLOUT if fd in writers else select.POLLIN)
-        events = poll.poll(None if timeout_s is None else 1000 * timeout_s)
+        events = _wait([link, *readers, *peers], writers, role_s, lanes_s)
         lanes.now, received = monotonic(), []
         for fd, event in events:
             if fd == link and event & select.POLLOUT:
