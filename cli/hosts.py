@@ -27,10 +27,9 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
     Args:
         install: With --install, the settings that the user gave, which replace those of the nodes that are restarted.
     """
-    context = click.get_current_context()
     names = hosts.parse(text)
     for wrong in ("host", "advertise"):
-        if context.params[wrong] is not None and len(names) > 1:
+        if click.get_current_context().params[wrong] is not None and len(names) > 1:
             raise ConfigError(f"--{wrong} cannot be used with several --hosts: each host has its own address")
     if foreground:
         raise ConfigError("--foreground cannot be used with --hosts: it applies only to a node on this host")
@@ -53,15 +52,21 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
     for host, lack in lacking.items():
         _print_warning(host, lack)
     up = [one for one in found if one.address]
+    summary = f"{len(up)} of {len(found)} host(s) are up."
     if up and install is not None:
-        up.sort(key=lambda result: (result.host in errors, names.index(result.host)))
-        failed = f" The installation failed on {', '.join(sorted(errors, key=names.index))}." if errors else ""
-        click.echo(f"{len(up)} of {len(found)} host(s) are up.{failed} Connect programs and commands with:")
-        click.echo(f"export ZMESH_NODE={_addresses(up)}")
+        _print_installed(summary, up, names, errors)
     elif up:
         click.echo(f"Connect programs and commands on this machine with: export ZMESH_NODE={_addresses(up)}")
-        click.echo(f"{len(up)} of {len(found)} host(s) are up. Check them with: zmesh status --node {up[0].address}")
+        click.echo(f"{summary} Check them with: zmesh status --node {up[0].address}")
     sys.exit(len(up) < len(found) or bool(errors))
+
+
+def _print_installed(summary: str, up: list[hosts.HostResult], names: list[str], errors: dict[str, str]) -> None:
+    """Print how to connect, preferably through the hosts on which the installation has succeeded."""
+    up = sorted(up, key=lambda result: (result.host in errors, names.index(result.host)))
+    failed = f" The installation failed on {', '.join(sorted(errors, key=names.index))}." if errors else ""
+    click.echo(f"{summary}{failed} Connect programs and commands with:")
+    click.echo(f"export ZMESH_NODE={_addresses(up)}")
 
 
 def down_on(text: str, name: str) -> None:

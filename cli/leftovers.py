@@ -12,6 +12,8 @@ from zmesh.exceptions import NotRunningError
 from .formatting import plain, size
 from .options import NODE
 
+Row = tuple[str, str, int]  # a file's host, path and size
+
 
 @click.command(short_help="List the files of tasks that stayed on their hosts.")
 @NODE
@@ -51,27 +53,41 @@ def leftovers(name: str, remove: bool) -> None:
         problems.extend(f"{names[node]} was not searched: {errors.get(node, 'no reply')}" for node in silent)
         return sorted({row for listed in (*results.values(), function()) for row in listed or ()})
 
-    rows = remaining = everywhere(job_files.list_leftovers)
+    rows = everywhere(job_files.list_leftovers)
+    remaining: list[Row] = []
     if remove:
         everywhere(job_files.remove_leftovers)
         remaining = everywhere(job_files.list_leftovers)
-    kept = {(host, path) for host, path, _ in remaining} if remove else set()
-    for host, path, nbytes in rows:
-        if (host, path) not in kept:
-            click.echo(plain(f"{size(nbytes):>9}  {host}:{path}"))
-    if kept:
-        hosts = ", ".join(sorted({host for host, _ in kept}))
-        click.echo(plain(f"zmesh: files stay on {hosts}: they are in use or protected"), err=True)
-    elif rows and remove:
-        click.echo(f"removed {size(sum(nbytes for _, _, nbytes in rows))}", err=True)
+    if remove and (rows or remaining):
+        _print_removed(rows, remaining)
     elif rows:
-        host, path, _ = rows[0]
-        click.echo(plain(f"To fetch a file:  scp {shlex.quote(f'{host}:{path}')} ."), err=True)
-        click.echo(plain(f"To remove it:     zmesh exec {shlex.quote(host)} -- rm {shlex.quote(path)}"), err=True)
-        node = "" if name == "default" else f" --node {shlex.quote(name)}"
-        click.echo(plain(f"To remove all:    zmesh leftovers --remove{node}"), err=True)
+        _print_files(rows)
+        _print_commands(rows[0], name)
     elif not problems:
         click.echo("no files of tasks were found", err=True)
     for problem in sorted({*problems}):
         click.echo(f"zmesh: {problem}", err=True)
     sys.exit(1 if problems else 0)
+
+
+def _print_files(rows: list[Row]) -> None:
+    for host, path, nbytes in rows:
+        click.echo(plain(f"{size(nbytes):>9}  {host}:{path}"))
+
+
+def _print_removed(before: list[Row], remaining: list[Row]) -> None:
+    kept = {(host, path) for host, path, _ in remaining}
+    _print_files([(host, path, nbytes) for host, path, nbytes in before if (host, path) not in kept])
+    if kept:
+        hosts = ", ".join(sorted({host for host, _ in kept}))
+        click.echo(plain(f"zmesh: files stay on {hosts}: they are in use or protected"), err=True)
+    else:
+        click.echo(f"removed {size(sum(nbytes for _, _, nbytes in before))}", err=True)
+
+
+def _print_commands(example: Row, name: str) -> None:
+    host, path, _ = example
+    click.echo(plain(f"To fetch a file:  scp {shlex.quote(f'{host}:{path}')} ."), err=True)
+    click.echo(plain(f"To remove it:     zmesh exec {shlex.quote(host)} -- rm {shlex.quote(path)}"), err=True)
+    node = "" if name == "default" else f" --node {shlex.quote(name)}"
+    click.echo(plain(f"To remove all:    zmesh leftovers --remove{node}"), err=True)

@@ -27,7 +27,17 @@ SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.
 def run_attached(command: str, needs: dict[str, float], on: Sequence[str]) -> int:
     """Return the exit code of a command. It runs at most once."""
     # A command that another one starts, as in a recursive make, must not wait for the CPU that the outer one holds.
-    needs = {"CPU": 0 if on or INSIDE in os.environb else 1} | needs
+    actor = _create_actor(command, {"CPU": 0 if on or INSIDE in os.environb else 1} | needs, on)
+    _attach_to(actor)
+    log, options = MemoryJobLog(), RunOptions(slots=1, live=True, whole_lines=False, rerun_lost=False)
+    submit = actor.run.options(generator_backpressure=AHEAD_MAX).remote
+    Runner(iter([Job(1, [], Task(command))]), options, HaltPolicy("never"), submit, BatchJournal(), log).run()
+    (entry,) = log.entries
+    return entry.code or (entry.signal and 128 + entry.signal)
+
+
+def _create_actor(command: str, needs: dict[str, float], on: Sequence[str]) -> Any:
+    """Create the actor that will run a command, on a host that is able to."""
     nodes = [
         node
         for node in select_nodes(on)
@@ -51,7 +61,11 @@ def run_attached(command: str, needs: dict[str, float], on: Sequence[str]) -> in
     factory: Any = zmesh.remote(Attached)
     resources = {"num_cpus": needs["CPU"], "num_gpus": needs.get("GPU"), "memory": needs.get("memory")}
     factory = factory.options(max_concurrency=3, **resources)
-    actor = (pinned(factory, nodes[0]["NodeID"]) if on else factory).remote(job_env)
+    return (pinned(factory, nodes[0]["NodeID"]) if on else factory).remote(job_env)
+
+
+def _attach_to(actor: Any) -> None:
+    """Wait until an actor is ready, and from then on pass it this process's signals and input."""
     handled = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]  # as under nohup
     for number in handled:
         signal.signal(number, lambda number, _: sys.exit(128 + number))
@@ -62,11 +76,6 @@ def run_attached(command: str, needs: dict[str, float], on: Sequence[str]) -> in
     signal.signal(signal.SIGTTIN, signal.SIG_IGN)  # in the background, reading the terminal fails instead of stopping
     threading.Thread(target=_pass_signals, args=(actor, received), daemon=True).start()
     threading.Thread(target=_pass_input, args=(actor,), daemon=True).start()
-    log, options = MemoryJobLog(), RunOptions(slots=1, live=True, whole_lines=False, rerun_lost=False)
-    submit = actor.run.options(generator_backpressure=AHEAD_MAX).remote
-    Runner(iter([Job(1, [], Task(command))]), options, HaltPolicy("never"), submit, BatchJournal(), log).run()
-    (entry,) = log.entries
-    return entry.code or (entry.signal and 128 + entry.signal)
 
 
 def _pass_signals(actor: Any, received: "queue.SimpleQueue[int]") -> None:

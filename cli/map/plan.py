@@ -56,6 +56,11 @@ class Plan:
             has_arguments = any(source.words for source in sources)
             _check_pipe(settings, bool(command), has_arguments or bool(self._files and not settings.pipe_part))
         self._commands = iter(()) if pipe or settings.retry_failed else self._read(sources, on_idle)
+        self._parse_templates(command, is_pipe=bool(pipe))
+
+    def _parse_templates(self, command: Sequence[str], *, is_pipe: bool) -> None:
+        """Parse the command, the tag and the names of files. The header must have been read."""
+        settings = self._settings
         repeat = settings.context or settings.max_replace_args is not None or settings.max_lines is not None
         self.template = Template(
             command,
@@ -63,19 +68,18 @@ class Plan:
             names=self.names,
             quoting="words" if settings.quote else "arguments",
             repeat=repeat and not settings.several,
-            append=not pipe,
+            append=not is_pipe,
             plus=settings.plus,
         )
         tag = _expand_escapes(settings.tagstring) if settings.tagstring else "{}" if settings.tag else None
         self._tag = None if tag is None else self._unquoted_template(tag)
-        self._input_files = [
-            self._unquoted_template(name)
-            for name in (*settings.transferfile, *([settings.replace] if settings.trc else []))
-        ]
+        self._input_files = [self._unquoted_template(name) for name in settings.transferfile]
+        if settings.trc:
+            self._input_files.append(self._unquoted_template(settings.replace))
         self._output_files = [self._unquoted_template(name) for name in (*settings.returned, *settings.trc)]
         if self.names:
             self._check_columns()
-        if self.template.needs_job_count and pipe:
+        if self.template.needs_job_count and is_pipe:
             raise ConfigError("{##} and {0#} cannot be used with --pipe or --pipepart")
 
     def _check_columns(self) -> None:

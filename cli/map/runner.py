@@ -286,26 +286,9 @@ class Runner:
                 if self._halt.now:
                     return
         except (NodeDiedError, ObjectLostError, TaskUnschedulableError) as error:
-            zmesh.nodes()  # raises if this process's own node has died, in which case no job can run
-            has_died = not isinstance(error, TaskUnschedulableError)
-            may_rerun = self._options.rerun_lost and (self._exclude_dead_nodes() or has_died)
-            if may_rerun and not shares.has_changed_input(generator):
-                if has_died:
-                    for job in batch.jobs:
-                        self._report_lost(job, error)
-                self._requeue(batch, len(batch.jobs))
-            else:
-                for job in batch.jobs:
-                    job.attempts_left = 1  # do not retry, because the job's node has died and will not come back
-                self._fail(batch, error)
+            self._recover_from_lost_host(batch, generator, error)
         except WorkerDiedError as error:
-            self._handle_report(self._journal.outcomes(batch.slot)[batch.finished :], batch)
-            if batch.jobs and not self._halt.now:
-                if shares.has_changed_input(generator):
-                    batch.jobs[0].attempts_left = 1
-                print(f"zmesh: job {batch.jobs[0].number}: {error}", file=sys.stderr)
-                self._handle_report([_unreported_outcome(code=0, signal=KILLED)], batch)
-            self._requeue(batch, len(batch.jobs))
+            self._recover_from_dead_worker(batch, generator, error)
         except MeshError as error:
             self._fail(batch, error)
         if self._options.live:
@@ -315,6 +298,30 @@ class Runner:
         if not batch.jobs:
             del self._in_flight[generator]
             self._free_slots.append(batch.slot)
+
+    def _recover_from_lost_host(self, batch: _Batch, generator: "ObjectRefGenerator", error: MeshError) -> None:
+        zmesh.nodes()  # raises if this process's own node has died, in which case no job can run
+        has_died = not isinstance(error, TaskUnschedulableError)
+        may_rerun = self._options.rerun_lost and (self._exclude_dead_nodes() or has_died)
+        if may_rerun and not shares.has_changed_input(generator):
+            if has_died:
+                for job in batch.jobs:
+                    self._report_lost(job, error)
+            self._requeue(batch, len(batch.jobs))
+        else:
+            for job in batch.jobs:
+                job.attempts_left = 1  # do not retry, because the job's node has died and will not come back
+            self._fail(batch, error)
+
+    def _recover_from_dead_worker(self, batch: _Batch, generator: "ObjectRefGenerator", error: MeshError) -> None:
+        """Take the finished jobs from the journal, count the running one as killed, and requeue the others."""
+        self._handle_report(self._journal.outcomes(batch.slot)[batch.finished :], batch)
+        if batch.jobs and not self._halt.now:
+            if shares.has_changed_input(generator):
+                batch.jobs[0].attempts_left = 1
+            print(f"zmesh: job {batch.jobs[0].number}: {error}", file=sys.stderr)
+            self._handle_report([_unreported_outcome(code=0, signal=KILLED)], batch)
+        self._requeue(batch, len(batch.jobs))
 
     def _fail(self, batch: _Batch, error: MeshError) -> None:
         """Fail the first job of a batch, and requeue the rest."""

@@ -60,13 +60,7 @@ def take_inventory(uv: str, indexes: Indexes, scratch: Path) -> Inventory:
     inventory.add("zmesh", __version__, [inventory.source_of(wheels.of_zmesh())], None)
     conda_directories, inventory.conda_programs = _read_conda_records()
     inventory.conda_urls = _conda_urls()
-    installed: dict[str, Distribution] = {}
-    stand_ins = Path(__file__).parents[1] / "as_ray" / "site"
-    for distribution in distributions(path=[path for path in sys.path if Path(path) != stand_ins]):
-        if _has_name(distribution):
-            installed.setdefault(normalize(distribution.name), distribution)  # the first one is imported
-    installed.pop("zmesh", None)
-    for name, distribution in sorted(installed.items()):
+    for name, distribution in sorted(_importable_distributions().items()):
         origin = json.loads(distribution.read_text("direct_url.json") or "{}")
         directory = _project_directory(distribution, origin)
         if manager := _manager_of(distribution, conda_directories):
@@ -80,23 +74,36 @@ def take_inventory(uv: str, indexes: Indexes, scratch: Path) -> Inventory:
             other = [inventory.source_of(source)] if source else []
             version, is_pure = wheel.key.split("-")[1], wheel.key.endswith("-any.whl")
             inventory.add(name, version, [inventory.source_of(wheel)], None if is_pure else other)
-        else:
-            wheel = wheels.of_installed(distribution, is_local=bool(origin))
-            copy = inventory.source_of(wheel)
+        elif origin:
+            wheel = wheels.of_installed(distribution, is_local=True)
+            copy, other = inventory.source_of(wheel), _remote_sources(name, origin)
             is_pure = wheels.tag_of(distribution).endswith("-any")
-            if not origin:
-                other = _pins(name, distribution.version, "index")
-                # A package from a local index has no origin either, so a namesake is never built, and is recognized.
-                exact = [
-                    Source(kind="wheel", location=pin["location"], code=code_digest(distribution)) for pin in other[:1]
-                ]
-                inventory.add(name, distribution.version, [*exact, copy, *other[1:]], None if is_pure else other)
-                continue
-            other = _remote_sources(name, origin)
             if directory and not is_pure:
                 other = [inventory.source_of(wheels.source_of_project(directory, uv, indexes, wheel))]
             inventory.add(name, distribution.version, [copy], None if is_pure else other)
+        else:
+            _add_from_index(inventory, name, distribution)
     return inventory
+
+
+def _importable_distributions() -> dict[str, Distribution]:
+    """Return the installed distributions other than zmesh, by their normalized names."""
+    installed: dict[str, Distribution] = {}
+    stand_ins = Path(__file__).parents[1] / "as_ray" / "site"
+    for distribution in distributions(path=[path for path in sys.path if Path(path) != stand_ins]):
+        if _has_name(distribution):
+            installed.setdefault(normalize(distribution.name), distribution)  # the first one is imported
+    installed.pop("zmesh", None)
+    return installed
+
+
+def _add_from_index(inventory: Inventory, name: str, distribution: Distribution) -> None:
+    copy = inventory.source_of(wheels.of_installed(distribution, is_local=False))
+    is_pure = wheels.tag_of(distribution).endswith("-any")
+    pins = _pins(name, distribution.version, "index")
+    # A package from a local index has no origin either, so a namesake is never built, and is recognized.
+    exact = [Source(kind="wheel", location=pin["location"], code=code_digest(distribution)) for pin in pins[:1]]
+    inventory.add(name, distribution.version, [*exact, copy, *pins[1:]], None if is_pure else pins)
 
 
 def _has_name(distribution: Distribution) -> bool:

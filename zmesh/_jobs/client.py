@@ -91,12 +91,7 @@ class Jobs:
             ConfigError: An argument is invalid, or a directory is unreadable or too large.
             MeshError: No host accepted the job.
         """
-        if not is_text(command) or not command.strip():
-            raise ConfigError(f"the command of a job must be a non-empty string; got {command!r}")
-        for key, amount in {"num_cpus": num_cpus, **resources}.items():
-            if not is_amount(amount):
-                raise ConfigError(f"{key} of a job must be a non-negative number; got {amount!r}")
-        check_integer("restarts", restarts, 0, INT32_MAX)
+        _check_request(command, {"num_cpus": num_cpus, **resources}, restarts)
         check_variables(environment)
         # In Ray's API, a job has only the files of its runtime environment.
         takes_directories = runtime_env is None or not (working_dir or internal.has_ray_semantics())
@@ -299,6 +294,15 @@ class Jobs:
     @staticmethod
     def _live_nodes() -> list[str]:
         return list(cluster.python_versions())
+
+
+def _check_request(command: str, amounts: Mapping[str, float], restarts: int) -> None:
+    if not is_text(command) or not command.strip():
+        raise ConfigError(f"the command of a job must be a non-empty string; got {command!r}")
+    for key, amount in amounts.items():
+        if not is_amount(amount):
+            raise ConfigError(f"{key} of a job must be a non-negative number; got {amount!r}")
+    check_integer("restarts", restarts, 0, INT32_MAX)
 
 
 def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any]) -> bytes:

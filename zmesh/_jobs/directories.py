@@ -34,6 +34,19 @@ class Launch(NamedTuple):
     refusals: Callable[[], list[str]] = list
 
 
+class _Copy(NamedTuple):
+    """A folder in this host's cache, which has the directories `sent` below it at their absolute paths."""
+
+    path: str
+    sent: list[str]
+    is_mounted: bool
+    why_unmounted: str
+
+    def locate(self, path: str) -> str:
+        """Return where this host has one of the submitter's paths."""
+        return self.path + path if any(job_files.is_below(path, top) for top in self.sent) else path
+
+
 def prepare(
     order: Order, upload: Upload, node: str, attempt: int, variables: dict[str, str], cleanup: contextlib.ExitStack
 ) -> Launch:
@@ -46,52 +59,69 @@ def prepare(
     Raises:
         MeshError: This host cannot get the files, or cannot fence the others.
     """
-
-    def fence(unreachable: Collection[str] = (), limit: str = _RULE) -> Callable[[], list[str]]:
-        paths = [directory.path for directory in upload.directories if directory.state != EMPTY]
-        present = [path for path in (*paths, *upload.aliases) if path not in unreachable]
-        return job_files.fencing.enter(upload.fence, present, [*unreachable], limit, variables, cleanup)
-
-    root = upload.root
     lacking = [directory for directory in upload.directories if not _is_here(directory)]
     variables[SHARE_VARIABLE] = os.pathsep.join(upload.named)
-    variables["PWD"] = root
+    variables["PWD"] = upload.root
     if not lacking:
-        return Launch(["/bin/sh", "-c", order.command], root, fence())
+        return Launch(["/bin/sh", "-c", order.command], upload.root, _fence(upload, variables, cleanup))
     if unsent := [directory.path for directory in lacking if directory.state == IN_PLACE]:
         raise MeshError(f"its host lacks {unsent[0]}, which was not uploaded since all hosts had it. Submit it again")
 
+    copy = _create_copy(order, upload, lacking, node, attempt)
+    moved = {path: copy.locate(path) for path in copy.sent}
+    moved |= {path: copy.locate(real) for path, real in upload.aliases.items()}
+    if any(directory.state == EMPTY for directory in lacking):
+        variables["PWD"] = copy.path + upload.root
+    elif not copy.is_mounted:
+        variables["PWD"] = copy.locate(upload.root)
+    if copy.is_mounted and copy.sent:
+        variables[SHARE_VARIABLE] = os.pathsep.join(dict.fromkeys([*upload.named, *copy.sent, variables["PWD"]]))
+        command = job_files.launcher.wrap(["/bin/sh", "-c", order.command], moved, variables, cleanup)
+        return Launch(command, os.sep, _fence(upload, variables, cleanup))
+    if order.home == node:  # the originals are here
+        moved = {}
+    launch = _redirect_to_copy(order, upload, copy, moved, variables)
+    if not (copy.sent and moved):
+        return launch._replace(refusals=_fence(upload, variables, cleanup))
+    limit = f"A job on {os.uname().nodename} can use only relative paths, because {copy.why_unmounted}"
+    return launch._replace(refusals=_fence(upload, variables, cleanup, moved, limit))
+
+
+def _create_copy(order: Order, upload: Upload, lacking: list[Directory], node: str, attempt: int) -> _Copy:
     manifest = _manifest_of(order, upload, node)
     sent = [directory.path for directory in lacking if directory.state == SENT]
     entries = [entry for path in sent for entry in manifest[path]]
     ability = cluster.status()["mounts"]
     _, is_mounted = internal.describe_mounts(ability)
     tops = {directory.path: directory.is_named for directory in lacking}
-    copy = job_files.copies.create(order.id, attempt, root, tops, entries, is_mounted=is_mounted)
-    job_files.keep_host_for(copy)
+    path = job_files.copies.create(order.id, attempt, upload.root, tops, entries, is_mounted=is_mounted)
+    job_files.keep_host_for(path)
+    return _Copy(path, sent, is_mounted, "".join(ability[1:]))
 
-    def locate(path: str) -> str:
-        return copy + path if any(job_files.is_below(path, top) for top in sent) else path
 
-    is_empty = any(directory.state == EMPTY for directory in lacking)
-    moved = {path: copy + path for path in sent} | {path: locate(real) for path, real in upload.aliases.items()}
-    if is_mounted and sent:
-        variables["PWD"] = copy + root if is_empty else root
-        variables[SHARE_VARIABLE] = os.pathsep.join(dict.fromkeys([*upload.named, *sent, variables["PWD"]]))
-        command = job_files.launcher.wrap(["/bin/sh", "-c", order.command], moved, variables, cleanup)
-        return Launch(command, os.sep, fence())
-    if order.home == node:  # the originals are here
-        moved = {}
+def _redirect_to_copy(
+    order: Order, upload: Upload, copy: _Copy, moved: dict[str, str], variables: dict[str, str]
+) -> Launch:
+    """Replace the paths in a job's command and variables, on a host that cannot mount the copy in their place."""
+    directory = variables["PWD"]
     for name in portable(order.environment).keys() & variables.keys():
         variables[name] = _with_paths_of_copy(variables[name], moved, separators=":")
     # The cache is a hidden directory, which is shared only by name.
-    variables[SHARE_VARIABLE] = os.pathsep.join([copy, *(path for path in upload.named if locate(path) == path)])
-    variables["PWD"] = copy + root if is_empty else locate(root)
-    launch = Launch(["/bin/sh", "-c", _with_paths_of_copy(order.command, moved)], variables["PWD"])
-    if not (sent and moved):
-        return launch._replace(refusals=fence())
-    limit = f"A job on {os.uname().nodename} can use only relative paths, because {''.join(ability[1:])}"
-    return launch._replace(refusals=fence(moved, limit))
+    in_place = [path for path in upload.named if copy.locate(path) == path]
+    variables |= {SHARE_VARIABLE: os.pathsep.join([copy.path, *in_place]), "PWD": directory}
+    return Launch(["/bin/sh", "-c", _with_paths_of_copy(order.command, moved)], directory)
+
+
+def _fence(
+    upload: Upload,
+    variables: dict[str, str],
+    cleanup: contextlib.ExitStack,
+    unreachable: Collection[str] = (),
+    limit: str = _RULE,
+) -> Callable[[], list[str]]:
+    paths = [directory.path for directory in upload.directories if directory.state != EMPTY]
+    present = [path for path in (*paths, *upload.aliases) if path not in unreachable]
+    return job_files.fencing.enter(upload.fence, present, [*unreachable], limit, variables, cleanup)
 
 
 def _manifest_of(order: Order, upload: Upload, node: str) -> job_files.manifest.Manifest:

@@ -146,19 +146,25 @@ class JobRunner:
             _system.signal_group(self._pid, signal.SIGKILL)
 
 
+def _variables_elsewhere(
+    submitted: dict[str, str], explicit: dict[str, str], of_node: dict[str, str]
+) -> dict[str, str]:
+    """Combine a node's variables with those that apply on another host than the submitter's."""
+    # Make `python` the node's interpreter, which has zmesh. A node started by ssh has only a minimal PATH.
+    path = os.pathsep.join((os.path.dirname(sys.executable), of_node.get("PATH", os.defpath)))
+    # The settings of zmesh configure the job's program, except for those of a node.
+    settings = {key for key in submitted if key.startswith("ZMESH_") and key != "ZMESH_CACHE_DIR"}
+    named = {key: value for key, value in submitted.items() if key in settings or key in explicit}
+    return with_local_stand_in(of_node | {"PATH": path} | portable(submitted) | named)
+
+
 def _variables(order: Order, node: str, name: str) -> dict[str, str]:
     """Return the environment variables of a job on the node with this ID and name."""
-    environment, of_node = dict(order.environment), node_variables()
-    explicit = order.runtime_env.get("env_vars", {})
+    of_node, explicit = node_variables(), order.runtime_env.get("env_vars", {})
     if order.home == node:
-        environment = {key: of_node[key] for key in credentials(of_node)} | environment
+        environment = {key: of_node[key] for key in credentials(of_node)} | dict(order.environment)
     else:
-        # Make `python` the node's interpreter, which has zmesh. A node started by ssh has only a minimal PATH.
-        path = os.pathsep.join((os.path.dirname(sys.executable), of_node.get("PATH", os.defpath)))
-        # The settings of zmesh configure the job's program, except for those of a node.
-        settings = {key for key in environment if key.startswith("ZMESH_") and key != "ZMESH_CACHE_DIR"}
-        named = {key: value for key, value in environment.items() if key in settings or key in explicit}
-        environment = with_local_stand_in(of_node | {"PATH": path} | portable(environment) | named)
+        environment = _variables_elsewhere(dict(order.environment), explicit, of_node)
     if order.has_ray_semantics:
         # As in Ray, inherit the node's variables and GPUs, which launch scripts set before they call `ray start`.
         submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}

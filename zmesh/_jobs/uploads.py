@@ -35,12 +35,7 @@ def upload(
     """
     root, share, paths = _directories_of(project, further)
     members = {node: member for node, member in hosts.live_members().items() if node in nodes}
-    managers = hosts.connect(ranked(order.id, members), functools.partial(ensure_manager, timeout_s=START_TIMEOUT_S))
-    before = [stamps.stamp(path) for path in paths]
-    seen, errors = hosts.ask(managers, _read_stamps, paths)
-    if not seen:
-        raise MeshError(f"no host accepted the job: {next(iter(errors.values()), 'none can start a job manager')}")
-    managers = {node: managers[node] for node in seen}
+    managers, before, seen = _exchange_stamps(ranked(order.id, members), paths)
     names = {node: members[node]["host"] for node in managers}
     able = [node for node in managers if _can_run(order, members[node]["total"])]
 
@@ -48,10 +43,9 @@ def upload(
     for index, (path, stamp) in enumerate(zip(paths, before, strict=True)):
         having = _hosts_with(path, stamp, {node: seen[node][index] for node in seen})
         is_copy_wanted = project is not None and path == root
-        is_on_later_hosts = not has_pool or job_files.is_on_network(path)
         if not share.contains(path):
             state = EMPTY
-        elif able and set(able) <= set(having) and is_on_later_hosts and not is_copy_wanted:
+        elif not is_copy_wanted and _is_everywhere(path, having, able, has_pool=has_pool):
             state = IN_PLACE
         else:
             state = SENT
@@ -81,6 +75,25 @@ def _directories_of(project: str | None, further: Sequence[str]) -> tuple[str, j
     if not share.contains(root) or (project is not None and root not in paths):
         paths.append(root)
     return root, share, paths
+
+
+def _exchange_stamps(
+    nodes: list[str], paths: list[str]
+) -> tuple[dict[str, Any], list[stamps.Stamp], dict[str, list[stamps.Stamp]]]:
+    """Stamp directories. Return the job managers that reply, the stamps, and what each of those nodes then reads."""
+    managers = hosts.connect(nodes, functools.partial(ensure_manager, timeout_s=START_TIMEOUT_S))
+    own = [stamps.stamp(path) for path in paths]
+    seen, errors = hosts.ask(managers, _read_stamps, paths)
+    if not seen:
+        raise MeshError(f"no host accepted the job: {next(iter(errors.values()), 'none can start a job manager')}")
+    return {node: managers[node] for node in seen}, own, seen
+
+
+def _is_everywhere(path: str, having: list[str], able: list[str], *, has_pool: bool) -> bool:
+    """Return whether all hosts that can run a job have a directory, including those that a pool may add."""
+    if has_pool and not job_files.is_on_network(path):
+        return False
+    return bool(able) and set(able) <= set(having)
 
 
 def _hosts_with(path: str, stamp: stamps.Stamp, seen: dict[str, stamps.Stamp]) -> list[str]:

@@ -39,18 +39,7 @@ class _RankedTrial:
 def draw(trials: Sequence[Trial], metric: str, mode: str) -> "Figure":
     """Plot one metric. See `ResultGrid.plot`."""
     new_figure = _figure_class()
-    from matplotlib.ticker import LogLocator, NullFormatter
-
-    last_values = [(trial, lookup(trial.last_result, metric, None)) for trial in trials if trial.rows]
-    finite = sorted(
-        (pair for pair in last_values if isfinite(score(pair[1], mode))), key=lambda pair: score(pair[1], mode)
-    )
-    if not finite:
-        raise ConfigError(f"no trial reported a finite value for {metric!r}")
-    # Trials are ordered from worst to best, so that the best is drawn on top.
-    ranked = [
-        _RankedTrial(trial, float(value), (index + 1) / len(finite)) for index, (trial, value) in enumerate(finite)
-    ]
+    ranked = _rank(trials, metric, mode)
     names = _parameters([entry.trial for entry in ranked])
     columns = (len(names) + 1) // 2
     figure = new_figure(figsize=(6.4 + 2.6 * columns, 5), layout="constrained")
@@ -62,14 +51,7 @@ def draw(trials: Sequence[Trial], metric: str, mode: str) -> "Figure":
         _draw_points(main, ranked, mode)
     label = "result" if metric == DEFAULT_METRIC else metric
     main.set_ylabel(label)
-    if mode == "min" and _is_logarithmic([entry.value for entry in ranked]):
-        main.set_yscale("log")
-        low, high = main.get_ylim()
-        main.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1e4 * low else (1,)))
-        main.yaxis.set_major_formatter("{x:g}")
-        main.yaxis.set_minor_formatter(NullFormatter())
-    else:
-        _exclude_outliers(main, [entry.value for entry in ranked], mode)
+    _scale_metric_axis(main, [entry.value for entry in ranked], mode)
     for number, name in enumerate(names):
         axes = figure.add_subplot(grid[number % 2, 2 + number // 2], sharey=main)
         _draw_parameter(axes, ranked, name)
@@ -79,6 +61,29 @@ def draw(trials: Sequence[Trial], metric: str, mode: str) -> "Figure":
     suffix = f" with {best_parameters}" if best_parameters else ""
     title = f"Best of {len(ranked)} trials: {label} {_short_label(best.value)}{suffix}"
     return _apply_style(figure, title)
+
+
+def _rank(trials: Sequence[Trial], metric: str, mode: str) -> list[_RankedTrial]:
+    """Return the trials with a finite result from worst to best, so that the best is drawn on top."""
+    last_values = [(trial, lookup(trial.last_result, metric, None)) for trial in trials if trial.rows]
+    finite = [(trial, value) for trial, value in last_values if isfinite(score(value, mode))]
+    if not finite:
+        raise ConfigError(f"no trial reported a finite value for {metric!r}")
+    finite.sort(key=lambda pair: score(pair[1], mode))
+    return [_RankedTrial(trial, float(value), (index + 1) / len(finite)) for index, (trial, value) in enumerate(finite)]
+
+
+def _scale_metric_axis(axes: "Axes", values: list[float], mode: str) -> None:
+    from matplotlib.ticker import LogLocator, NullFormatter
+
+    if mode == "min" and _is_logarithmic(values):
+        axes.set_yscale("log")
+        low, high = axes.get_ylim()
+        axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1e4 * low else (1,)))
+        axes.yaxis.set_major_formatter("{x:g}")
+        axes.yaxis.set_minor_formatter(NullFormatter())
+    else:
+        _exclude_outliers(axes, values, mode)
 
 
 def draw_front(trials: Sequence[Trial], front: set[str], goals: Sequence[tuple[str, str]]) -> "Figure":

@@ -207,14 +207,17 @@ class CLIReporter:
         for trial, config, result in zip(shown, configs, results, strict=True):
             values = [*(config.get(name) for name in parameters), *(lookup(result, name, None) for name in metrics)]
             lines.append([trial.trial_id, trial.status, *map(_format_cell, values)])
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        aligned = ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in lines]
         omitted = [f"... {len(trials) - len(shown)} more"] if len(trials) > len(shown) else []
-        return "\n".join(line.rstrip() for line in (*aligned, *omitted))
+        return "\n".join([*_aligned(lines), *omitted])
 
 
 def _column_headers(columns: list[str] | dict[str, str] | None) -> dict[str, str] | None:
     return columns if columns is None or isinstance(columns, dict) else {name: name for name in columns}
+
+
+def _aligned(rows: list[list[str]]) -> list[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
 def _format_cell(value: Any) -> str:

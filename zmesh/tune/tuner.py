@@ -41,7 +41,7 @@ from zmesh.tune.search._variants import classes, merged, outline, parts
 from zmesh.tune.search.sample import Domain, Function
 from zmesh.tune.search.searcher import _without_limiter, parse_objectives, restore_state, stateful_searcher
 from zmesh.tune.stopper import FunctionStopper, Stopper
-from zmesh.tune.trainables import check_call, to_trainable_spec
+from zmesh.tune.trainables import TrainableSpec, check_call, to_trainable_spec
 
 if TYPE_CHECKING:
     from zmesh.tune._types import SearchOptions
@@ -175,21 +175,7 @@ class Tuner:
     ) -> None:
         spec = to_trainable_spec(trainable)
         check_call(spec)
-        if not isinstance(param_space, Mapping | None):
-            raise ConfigError(f'param_space must be a dict, such as {{"x": tune.uniform(0, 1)}}; got {param_space!r}')
-        unknown = [name for name in param_space or () if spec.keys and name not in spec.keys]
-        if unknown:
-            raise ConfigError(
-                f"param_space for a {spec.__name__} accepts only {' and '.join(spec.keys)}; got "
-                f"{unknown[0]!r}. "
-                f'Use {{"{spec.keys[0]}": {{"{unknown[0]}": ...}}}}'
-            )
-        algorithm = getattr(param_space, "algo_class", spec.function)  # configs of zmesh.rl are for one algorithm
-        if isinstance(spec.function, type) and spec.function is not algorithm:
-            raise ConfigError(
-                f"param_space is a {type(param_space).__name__}, so the trainable must be {algorithm.__name__!r}; got "
-                f"{spec.__name__!r}"
-            )
+        _check_param_space(param_space, spec)
         for name, setting, cls in (("tune_config", tune_config, TuneConfig), ("run_config", run_config, RunConfig)):
             if not isinstance(setting, cls | None):
                 raise ConfigError(f"{name} must be a {cls.__name__}; got {setting!r}")
@@ -224,23 +210,7 @@ class Tuner:
         scheduler = config.scheduler or FIFOScheduler()
         assert not isinstance(searcher, str)  # TuneConfig has resolved the names
         assert not isinstance(scheduler, str)
-        goals = config.goals or searcher.goals
-        if goals and config.goals and searcher.goals and config.goals != searcher.goals:
-            raise ConfigError(
-                f"TuneConfig and the searcher have different objectives: {config.goals} and {searcher.goals}. Specify "
-                "them only in TuneConfig"
-            )
-        metric = None if goals else _common_setting("metric", config.metric, scheduler, searcher)
-        mode = None if goals else _common_setting("mode", config.mode, scheduler, searcher)
-        parse_objectives(metric, mode)  # validates a mode that came from the scheduler or the searcher
-        scheduler.set_search_properties(metric, mode)
-        if scheduler.needs_metric and not ((scheduler.metric or self._infers) and scheduler.mode):
-            name = type(scheduler).__name__
-            raise ConfigError(
-                f"{name} supports only one metric. Select it with {name}(metric={goals[0][0]!r}, mode={goals[0][1]!r})"
-                if goals
-                else f'{name} needs a metric and a mode: TuneConfig(metric="loss", mode="min")'
-            )
+        metric, mode, goals = self._agree_on_objectives(scheduler, searcher)
         self._configure_searcher(searcher, metric, mode, goals)
         samples, total = config.num_samples, None if config.num_samples == -1 else config.num_samples
         inner = _without_limiter(searcher)
@@ -267,6 +237,28 @@ class Tuner:
             name_of=config.trial_name_creator,
             folder_of=config.trial_dirname_creator,
         )
+
+    def _agree_on_objectives(self, scheduler: TrialScheduler, searcher: Searcher) -> tuple[str | None, str | None, Any]:
+        """Return the metric and mode, or the several goals, that all settings share, and tell the scheduler."""
+        config = self._config
+        goals = config.goals or searcher.goals
+        if config.goals and searcher.goals and config.goals != searcher.goals:
+            raise ConfigError(
+                f"TuneConfig and the searcher have different objectives: {config.goals} and {searcher.goals}. Specify "
+                "them only in TuneConfig"
+            )
+        metric = None if goals else _common_setting("metric", config.metric, scheduler, searcher)
+        mode = None if goals else _common_setting("mode", config.mode, scheduler, searcher)
+        parse_objectives(metric, mode)  # validates a mode that came from the scheduler or the searcher
+        scheduler.set_search_properties(metric, mode)
+        if scheduler.needs_metric and not ((scheduler.metric or self._infers) and scheduler.mode):
+            name = type(scheduler).__name__
+            raise ConfigError(
+                f"{name} supports only one metric. Select it with {name}(metric={goals[0][0]!r}, mode={goals[0][1]!r})"
+                if goals
+                else f'{name} needs a metric and a mode: TuneConfig(metric="loss", mode="min")'
+            )
+        return metric, mode, goals
 
     def _configure_searcher(self, searcher: Searcher, metric: Any, mode: Any, goals: Any) -> None:
         """Give a searcher the objectives and the search space. One that has its own space accepts only constants."""
@@ -594,6 +586,23 @@ def _find_experiment(path: str | os.PathLike[str], filesystem: Any) -> tuple[str
 def _differing(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Return a list of the keys whose values differ, or ""."""
     return ", ".join(sorted(key for key in {*earlier, *now} if earlier.get(key) != now.get(key)))
+
+
+def _check_param_space(param_space: Any, spec: TrainableSpec) -> None:
+    if not isinstance(param_space, Mapping | None):
+        raise ConfigError(f'param_space must be a dict, such as {{"x": tune.uniform(0, 1)}}; got {param_space!r}')
+    unknown = [name for name in param_space or () if spec.keys and name not in spec.keys]
+    if unknown:
+        raise ConfigError(
+            f"param_space for a {spec.__name__} accepts only {' and '.join(spec.keys)}; got {unknown[0]!r}. "
+            f'Use {{"{spec.keys[0]}": {{"{unknown[0]}": ...}}}}'
+        )
+    algorithm = getattr(param_space, "algo_class", spec.function)  # configs of zmesh.rl are for one algorithm
+    if isinstance(spec.function, type) and spec.function is not algorithm:
+        raise ConfigError(
+            f"param_space is a {type(param_space).__name__}, so the trainable must be {algorithm.__name__!r}; got "
+            f"{spec.__name__!r}"
+        )
 
 
 def _common_setting(setting: str, given: Any, scheduler: TrialScheduler, searcher: Searcher) -> str | None:

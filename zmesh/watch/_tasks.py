@@ -37,8 +37,13 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
         rows: WorkerRuns, WorkerInfo, PendingTask, FailedTask, SubmissionTime, CallSite and DebugSession rows.
         names: Node names, by node ID.
     """
-    submitted = {row.task: row.submitted_at for row in of_type(SubmissionTime, rows)}
-    call_sites = {(row.owner, row.function): row.location for row in of_type(CallSite, rows)}
+    tasks = _attempts(rows, names)
+    _add_details(tasks, rows)
+    return sorted(tasks, key=_position)
+
+
+def _attempts(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
+    """Merge what workers and owners report about each attempt."""
     workers = {row.process.peer: row.process for row in rows if isinstance(row, WorkerRuns | WorkerInfo)}
     tasks = [task for row in of_type(WorkerRuns, rows) for task in run_rows(row, names)]
     by_attempt = {(task["task_id"], task["attempt"]): task for task in tasks}
@@ -56,6 +61,13 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
     tasks += [
         _failed_row(row) for row in of_type(FailedTask, rows) if (task_id(*row.task), row.attempt) not in by_attempt
     ]
+    return tasks
+
+
+def _add_details(tasks: list[TaskRow], rows: Sequence[Row]) -> None:
+    """Fill in when and where the tasks were submitted, and which of them a debugger has paused."""
+    submitted = {row.task: row.submitted_at for row in of_type(SubmissionTime, rows)}
+    call_sites = {(row.owner, row.function): row.location for row in of_type(CallSite, rows)}
     paused = {task_id(*row.task): paused_text(row) for row in of_type(DebugSession, rows) if row.task}
     for task in tasks:
         if task["state"] == "RUNNING":
@@ -69,7 +81,6 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
             # that.
             task["submitted_s"] = min(task["submitted_s"], started)
         task["made_at"] = task["made_at"] or call_sites.get((owner, task["function"]), "")
-    return sorted(tasks, key=_position)
 
 
 def paused_text(session: DebugSession) -> str:

@@ -175,14 +175,7 @@ class TrialSession:
 
     def _report(self, metrics: dict[str, Any], checkpoint: Checkpoint | None, *, last: bool) -> None:
         if self.stopped:  # the function has caught TrialStopped and continued
-            self.reports_after_stop += 1
-            if self.reports_after_stop == MAX_REPORTS_AFTER_STOP:
-                warn(
-                    "tune.unstoppable_trial",
-                    "this trial cannot stop because it catches TrialStopped; use `except Exception` instead",
-                )
-                self.signals.put(UNSTOPPABLE)
-                threading.Event().wait()
+            self._count_report_after_stop()
             raise TrialStopped
         if self.last is None and self.checkpoint is not None and not self.has_asked:
             warn(
@@ -205,15 +198,29 @@ class TrialSession:
             self.stopped = self.is_done = True
             raise TrialStopped
         if self.iteration >= self.until or checkpoint is not None:
-            self.is_waiting = True
-            self.signals.put(PAUSED)
-            until = self.decisions.get()
-            if until is None:
-                self.stopped = True
-                raise TrialStopped
-            self.until = until
+            self._await_decision()
         elif len(self.rows) == 1:
             self.signals.put(REPORTED)
+
+    def _count_report_after_stop(self) -> None:
+        """After too many such reports, block this thread for good."""
+        self.reports_after_stop += 1
+        if self.reports_after_stop == MAX_REPORTS_AFTER_STOP:
+            warn(
+                "tune.unstoppable_trial",
+                "this trial cannot stop because it catches TrialStopped; use `except Exception` instead",
+            )
+            self.signals.put(UNSTOPPABLE)
+            threading.Event().wait()
+
+    def _await_decision(self) -> None:
+        self.is_waiting = True
+        self.signals.put(PAUSED)
+        until = self.decisions.get()
+        if until is None:
+            self.stopped = True
+            raise TrialStopped
+        self.until = until
 
     def _snapshot(self, checkpoint: Checkpoint) -> Checkpoint:
         """Return a copy of a checkpoint that the controller can read, and that the trial can no longer modify."""

@@ -165,6 +165,10 @@ class Slot:
             outcome = ENDED if self._trial.is_done else STOPPED
             self._ended.append((self._trial, outcome if self._collect_files(self._trial) else FAILED))
             self._trial, state = None, RETIRED
+        return self._reply(state)
+
+    def _reply(self, state: str) -> Reply:
+        """Take the events and files that the driver does not have yet."""
         events: list[Event] = []
         while self._ended:
             trial, outcome = self._ended.popleft()

@@ -526,25 +526,8 @@ class StudyDB:
         folder = os.path.join(self.folder, trial.folder)
         os.makedirs(folder, exist_ok=True)
         paths = self._checkpoint_paths.setdefault(trial.number, {})
-        changes: list[tuple[str | None, int, int, float]] = []
-        listings: list[tuple[str, bytes]] = []
-        failure: Exception | None = None
-        for checkpoint, index in kept if last or self._persists_all_retained else kept[-1:]:
-            report = identity_of(trial.rows[index])
-            if report in paths and checkpoint.is_kept:  # already written, although possibly only to remote storage
-                continue
-            path = os.path.join(folder, folder_name(report[0]))
-            if self._holders.get(path, checkpoint) is not checkpoint:  # the trial resumed from an earlier iteration
-                self._remove(path)
-            try:
-                checkpoint.keep(path)
-            except (OSError, ObjectLostError) as error:
-                self._warn(error)
-                failure = failure if isinstance(failure, OSError) else error
-                continue
-            self._holders[path], paths[report] = checkpoint, path
-            changes.append((path, trial.number, *report))
-            listings += _listing_rows(checkpoint, trial.number, *report)
+        due = kept if last or self._persists_all_retained else kept[-1:]
+        changes, listings, failure = self._store_checkpoints(trial, due, folder)
         retained = {identity_of(trial.rows[index]) for _, index in kept}
         # Saving a finished trial is left to the controller, unless checkpoints are about to be deleted. The controller
         # saves it in one transaction with the other trials' reports, on which the decision to stop it was based.
@@ -566,6 +549,32 @@ class StudyDB:
             raise failure
         if is_recorded and failure is None:
             self._remove_checkpoints(folder, wanted={folder_name(iteration) for iteration, _ in retained})
+
+    def _store_checkpoints(
+        self, trial: Trial, checkpoints: list[tuple[Checkpoint, int]], folder: str
+    ) -> tuple[list[tuple[str | None, int, int, float]], list[tuple[str, bytes]], Exception | None]:
+        """Write those that are new. Return the rows that record them and their files, and the gravest error."""
+        paths = self._checkpoint_paths[trial.number]
+        changes: list[tuple[str | None, int, int, float]] = []
+        listings: list[tuple[str, bytes]] = []
+        failure: Exception | None = None
+        for checkpoint, index in checkpoints:
+            report = identity_of(trial.rows[index])
+            if report in paths and checkpoint.is_kept:  # already written, although possibly only to remote storage
+                continue
+            path = os.path.join(folder, folder_name(report[0]))
+            if self._holders.get(path, checkpoint) is not checkpoint:  # the trial resumed from an earlier iteration
+                self._remove(path)
+            try:
+                checkpoint.keep(path)
+            except (OSError, ObjectLostError) as error:
+                self._warn(error)
+                failure = failure if isinstance(failure, OSError) else error
+                continue
+            self._holders[path], paths[report] = checkpoint, path
+            changes.append((path, trial.number, *report))
+            listings += _listing_rows(checkpoint, trial.number, *report)
+        return changes, listings, failure
 
     def _remove_checkpoints(self, folder: str, wanted: set[str]) -> None:
         """Delete a trial's other checkpoints, once the wanted ones are durable."""

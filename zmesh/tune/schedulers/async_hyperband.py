@@ -93,8 +93,9 @@ class AsyncHyperBandScheduler(TrialScheduler):
         if self.time_attr != "training_iteration":
             return iteration + 1
         times = [time for bracket in self._brackets for time, _, _ in bracket.rungs]
-        later = [time for time in (*times, *([self._max_t] if self._stops_last else [])) if time > iteration]
-        return min(later, default=inf)
+        if self._stops_last:
+            times.append(self._max_t)
+        return min((time for time in times if time > iteration), default=inf)
 
 
 ASHAScheduler = AsyncHyperBandScheduler

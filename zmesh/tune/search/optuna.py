@@ -166,8 +166,9 @@ class OptunaSearch(Searcher):
             name = prefix + "/".join(map(str, path))
             domains[name] = path, part
             self._distributions[name] = self._distribution(name, part)
-            for index, value in enumerate(part.categories if isinstance(part, Categorical) else ()):
-                self._inner[name, index] = self._collect_domains(value, f"{name}/{index}/")
+            if isinstance(part, Categorical):
+                for index, value in enumerate(part.categories):
+                    self._inner[name, index] = self._collect_domains(value, f"{name}/{index}/")
         return domains
 
     def restore(self, checkpoint_path: str | os.PathLike[str]) -> None:

@@ -76,8 +76,10 @@ def translate(expression: Expr, schema: pa.Schema, kind: pa.DataType | None = No
 
 def translate_conjuncts(condition: Expr, schema: pa.Schema) -> list[tuple[Expr, Any]]:
     """Split a condition at `&`, and return (part, translation) for the parts that have one."""
+    if predicates.has_udf(condition):
+        return []
     translated = []
-    for part in () if predicates.has_udf(condition) else predicates.conjuncts(condition)[:TERMS_MAX]:
+    for part in predicates.conjuncts(condition)[:TERMS_MAX]:
         with suppress(UnsupportedError):
             translated.append((part, translate(part, schema, pa.bool_())))
     return translated

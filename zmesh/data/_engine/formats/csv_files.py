@@ -399,8 +399,9 @@ def _without_invalid(table: Table, options: Options, converter: Converter, rows:
     """Reject the rows with a value that does not match `column_types`, and return the others."""
     is_valid = np.ones(len(table), bool)
     for name, column in zip(table.column_names, table.columns, strict=True):
-        kind = options.declared_type(name)
-        for row in () if kind is None else _unconvertible(_cells(column), kind, converter, 0):
+        if (kind := options.declared_type(name)) is None:
+            continue
+        for row in _unconvertible(_cells(column), kind, converter, 0):
             if is_valid[row]:
                 problem = f"{blocks.short_repr(column[row].as_py())} in column {name!r} is not a valid {kind}"
                 rows.reject(rows.line_of(row), problem, "check column_types= and decimal=")

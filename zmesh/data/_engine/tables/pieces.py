@@ -206,9 +206,12 @@ def record_batches(blocks: Sequence[Block]) -> pa.RecordBatchReader:
 
 def lineage_refs_of(blocks: Iterable[Block]) -> tuple[Any, ...]:
     """Return the `lineage_refs` of a block that is computed from these blocks."""
-    return tuple(
-        {ref: None for block in blocks for ref in ((block.ref,) if block.is_replicated else ()) + block.lineage_refs}
-    )
+    refs: list[Any] = []
+    for block in blocks:
+        if block.is_replicated:
+            refs.append(block.ref)
+        refs += block.lineage_refs
+    return tuple(dict.fromkeys(refs))
 
 
 PackedPiece = tuple[Callable[..., Iterable[Any]], tuple[Span, ...]]  # (load, the spans of its blocks)

@@ -285,8 +285,9 @@ def cast_column(values: pa.ChunkedArray, kind: pa.DataType, *, may_round: bool =
     as_text = kind if values.type == kind else _decimals_as_text(values.type, kind)
     if as_text == values.type:
         return values.cast(kind)
-    for chunk in () if may_round else values.chunks:
-        _check_decimals(chunk, kind)
+    if not may_round:
+        for chunk in values.chunks:
+            _check_decimals(chunk, kind)
     return values.cast(as_text).cast(kind)
 
 
