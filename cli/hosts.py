@@ -45,10 +45,7 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
     options = _kept_options(names, saved, given, name) | given
     _, key_file = options.get("key_file", (None, None))
     found = hosts._start(names, _words(options), _print_result, name, key_file, join, errors)
-    # Only hosts with an installed environment keep their options, because scripts may rely on the defaults of others.
-    changed = [one.host for one in found if one.address and (install is not None or " is up" in one.text)]
-    if updates := {host: saved.get(host, {}) | options for host in changed if install is not None or host in saved}:
-        _write_saved(name, saved | updates)
+    _save_options(name, saved, options, found, has_installed=install is not None)
     for host, lack in lacking.items():
         _print_warning(host, lack)
     up = [one for one in found if one.address]
@@ -59,6 +56,15 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
         click.echo(f"Connect programs and commands on this machine with: export ZMESH_NODE={_addresses(up)}")
         click.echo(f"{summary} Check them with: zmesh status --node {up[0].address}")
     sys.exit(len(up) < len(found) or bool(errors))
+
+
+def _save_options(
+    name: str, saved: dict[str, Options], options: Options, results: list[hosts.HostResult], *, has_installed: bool
+) -> None:
+    """Keep the options of started hosts that have an installed environment. Scripts may rely on others' defaults."""
+    started = [one.host for one in results if one.address and (has_installed or " is up" in one.text)]
+    if updates := {host: saved.get(host, {}) | options for host in started if has_installed or host in saved}:
+        _write_saved(name, saved | updates)
 
 
 def _print_installed(summary: str, up: list[hosts.HostResult], names: list[str], errors: dict[str, str]) -> None:
