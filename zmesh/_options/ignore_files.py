@@ -1,4 +1,8 @@
-"""Applies `.zmeshignore` and `.gitignore` files to a directory tree, by the rules of `man gitignore`."""
+"""Applies `.zmeshignore` and `.gitignore` files to a directory tree, by the rules of `man gitignore`.
+
+pathspec cannot replace the matcher. It misreads some bracket expressions, such as `[[:upper:]]`, and would let files
+through that git excludes. It is also slow to import, and the default patterns apply even without an ignore file.
+"""
 
 import itertools
 import os

@@ -145,6 +145,22 @@ assert zmesh.get(refs) == expected
 """)
 
 
+def test_tasks_follow_the_program_into_a_directory_that_it_has_replaced(run):
+    assert not run(f"""
+import os
+{INIT}
+names = zmesh.remote(lambda: os.listdir())
+os.mkdir("below")
+os.chdir("below")
+path = os.getcwd()
+assert zmesh.get(names.remote()) == []
+os.rmdir(path)
+os.makedirs(f"{{path}}/new")
+os.chdir(path)
+assert zmesh.get(names.remote()) == ["new"]
+""")
+
+
 def test_change_of_directory_by_c_code_raises_only_if_tasks_of_a_burst_may_have_missed_it(run):
     assert not run(f"""{C_CHDIR}
 import pytest

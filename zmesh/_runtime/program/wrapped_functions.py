@@ -1,8 +1,9 @@
 """Detects changes of the working directory, the umask, modules and loggers, by wrapping functions.
 
-Reading these at each submission would cost more than a tenth of a task, or for the umask disturb other threads. An
-audit hook would be slower too, since it is called for many unrelated events. working_directory.py notices what C code
-does.
+Reading each of these at every submission would cost more than a tenth of an empty task's CPU time: the directory an
+eighth, the specs of 20 modules a sixth, and the umask a whole task. The directory's path is not enough, since a program
+may replace the directory and enter it again. An audit hook would be slower too, since it is called for many unrelated
+events. working_directory.py notices what C code does.
 """
 
 import functools
