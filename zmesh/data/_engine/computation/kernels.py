@@ -50,12 +50,12 @@ def _empty_frame(columns: tuple[tuple[str, Any], ...]) -> Frame:
     return pl.DataFrame(schema=dict(columns))  # cached because it is slow, and needed for every file and step
 
 
-def key_frame(table: Table | Frame, names: Sequence[str], prefix: str = "key") -> Frame:
+def key_frame(table: Table | Frame, names: Sequence[str]) -> Frame:
     """Return some columns as a frame, named `key0`, `key1` and so on."""
     blocks.check_columns(table, names)
     if isinstance(table, pa.Table):
-        return as_frame(pa.table({f"{prefix}{number}": column(table, name) for number, name in enumerate(names)}))
-    return pl.DataFrame([table[name].alias(f"{prefix}{number}") for number, name in enumerate(names)])
+        return as_frame(pa.table({f"key{number}": column(table, name) for number, name in enumerate(names)}))
+    return pl.DataFrame([table[name].alias(f"key{number}") for number, name in enumerate(names)])
 
 
 def restore(values: Column, table: Table | Frame, name: str) -> Column:
