@@ -4,7 +4,7 @@ import contextlib
 import itertools
 import os
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from zmesh._options.limits import JOB_FENCE_VARIABLE, PER_HOST_VARIABLE, SHARE_VARIABLE, is_text
@@ -105,26 +105,43 @@ def describe(shared: Sequence[str], around: Sequence[str], named: Sequence[str],
         return ()
     home = os.path.abspath(os.path.expanduser("~"))
     temporary, private = _temporary_directories()
-    directories = [home, os.path.realpath(home), *_data_directories(), *private]
-    for path in shared:  # its neighbours in a temporary directory
-        directories += [above for above in ancestors(path) if os.path.dirname(above) in temporary and above != path]
-    taken = [*directories, *temporary]
-    directories += [path for path in around if not any(above in taken for above in ancestors(path))]
-    directories = [path for path in directories if path != os.sep and is_text(path)]
+    directories = _fenced_directories(
+        [home, os.path.realpath(home), *_data_directories(), *private], shared, around, temporary
+    )
     network = {
         point: source
         for point, source in mounts.network_mounts().items()
         if is_text(point + source) and any(point in ancestors(path) or path in ancestors(point) for path in directories)
     }
-    tops: dict[str, Sequence[str] | None] = dict.fromkeys(outer := enclosing())
+    tops = _names_by_directory(directories, network, home) | rules_of_job().get("names", {})
+    return Fence(tops, home if is_text(home) else "", temporary, per_host, network, named, setting)
+
+
+def _fenced_directories(
+    own: Sequence[str], shared: Sequence[str], around: Sequence[str], temporary: Collection[str]
+) -> list[str]:
+    """Return the user's own directories, and those that hold the neighbours of shared paths."""
+    directories = list(own)
+    for path in shared:  # its neighbours in a temporary directory
+        directories += [above for above in ancestors(path) if os.path.dirname(above) in temporary and above != path]
+    taken = [*directories, *temporary]
+    directories += [path for path in around if not any(above in taken for above in ancestors(path))]
+    return [path for path in directories if path != os.sep and is_text(path)]
+
+
+def _names_by_directory(
+    directories: Sequence[str], network: Collection[str], home: str
+) -> dict[str, Sequence[str] | None]:
+    """Return `Fence.tops` for these directories, and for those of an enclosing fence."""
+    outer = enclosing()
+    tops: dict[str, Sequence[str] | None] = dict.fromkeys(outer)
     for path in directories:
         if path in network or any(above in outer for above in ancestors(path)):  # a network's server may be down
             tops[path] = None
         elif os.path.isdir(path) and ((names := names_in(path)) != [] or os.access(path, os.W_OK)):
             is_home = os.path.realpath(path) == os.path.realpath(home)
             tops[path] = names and [name for name in names if not (is_home and name.startswith("."))]
-    tops |= rules_of_job().get("names", {})
-    return Fence(tops, home if is_text(home) else "", temporary, per_host, network, named, setting)
+    return tops
 
 
 def enclosing() -> list[str]:

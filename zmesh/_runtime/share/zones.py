@@ -75,13 +75,18 @@ class Zones(Table):
         same = [point for point, source in fence.network.items() if sources.get(point) == source]
         kept = [path for path in _environment(home) if not share.contains(path)]
         super().__init__(dict.fromkeys([*self.own, *same, *kept], Zone.OWN), [fence.home, *self.homes])
-        for path in shared:
+        self._mark_shared(share, lacking)
+        self._mark_fenced(exempt={*same, *fence.per_host, *shared})
+
+    def _mark_shared(self, share: Share, lacking: Sequence[str]) -> None:
+        for path in (*share.roots, *share.aliases):
             real = share.aliases.get(path, path)
             is_here = not any(is_below(real, root) for root in lacking) and os.path.exists(path)
             self.zones |= dict.fromkeys(self.spellings(path), Zone.SHARED)
             self.zones[path] = Zone.OWN if is_here else Zone.SHARED
-        exempt = {*same, *fence.per_host, *shared}
-        for top in *fence.tops, *self.homes:
+
+    def _mark_fenced(self, exempt: set[str]) -> None:
+        for top in *self.fence.tops, *self.homes:
             if exempt.isdisjoint(ancestors(top)) and exempt.isdisjoint(ancestors(self.original(top))):
                 self.zones.setdefault(top, Zone.FENCED)
 
