@@ -42,11 +42,49 @@ def test_a_write_an_omitted_file_and_a_changed_one_fail_the_task(lab):
         assert "/dev/fuse" in error_on(1, os.system, "echo 2>/dev/null >out")
         assert "16 MiB" in error_on(1, glob.glob, "large/*")
         assert "ignored files" in error_on(1, os.path.exists, "ignored/b")
-        with zmesh.Executor(1, options={"resources": {"h1": 1}}) as executor:
-            assert executor.submit(read, "in/a").result() == "a"
-            write("in/a", "changed"), write("in/new", "")
-            for use, path in (read, "in/a"), (os.path.exists, "in/new"), (os.listdir, "in"):
-                assert "has changed since" in error_on(0, executor.submit(use, path).result)
+    """
+    run(lab, program)
+
+
+def test_an_omitted_file_is_listed_as_a_file(lab):
+    program = """
+        assert on(1, subprocess.getoutput, "find . -type f -name huge") == "./huge"
+        assert "16 MiB" in error_on(1, os.system, "cat huge")
+    """
+    finish(lab.program(program, before="head -c 20000000 /dev/zero >huge", share=""))
+
+
+@pytest.mark.parametrize(
+    ("use", "change"),
+    [
+        ("read('in/a')", "echo changed >in/a"),
+        ("os.path.exists('in/new')", "touch in/new"),
+        ("os.listdir('in')", "touch in/new"),
+        ("read('link')", "ln -sf helper.py link"),
+        ("read('in/a')", "printf b >twin; touch -r in/a twin; cp -p twin in/a"),
+        ("os.pread(self.file.fileno(), 9, 0)", "printf b >in/a"),
+    ],
+)
+def test_a_call_fails_if_the_program_has_changed_what_it_uses(lab, use, change):
+    program = f"""
+        @zmesh.remote(resources={{"h1": 1}})
+        class User:
+            def __init__(self):
+                self.file = open("in/a") if "self.file" in {use!r} else None
+            def use(self):
+                return {use}
+        user = User.remote()
+        zmesh.get(user.use.remote())
+        os.system({change!r})
+        assert "has changed since" in error_on(0, zmesh.get, user.use.remote())
+    """
+    run(lab, program)
+
+
+def test_a_write_to_a_database_names_the_remedy(lab):
+    program = """
+        sqlite3.connect("db").execute("create table t (x)")
+        assert "/dev/fuse" in error_on(1, lambda: sqlite3.connect("db").execute("insert into t values (1)") and None)
     """
     run(lab, program)
 

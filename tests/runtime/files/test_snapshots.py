@@ -47,14 +47,15 @@ def test_a_path_is_equal_or_omitted_and_changes_are_noticed(tmp_path, monkeypatc
             assert not os.path.lexists(top + str(path))
         elif not layout.why_omitted(original):
             assert not {".hidden", "ignored"} & {*path.relative_to(project).parts}
-            state = [original, snapshots.state_of(top + original, is_listed=True)]
+            state = str(path), original, snapshots.state_of(top, layout, original, is_listed=True)
             assert snapshotter.differing([state]) == []
             if path.is_file():
                 with open(top + original, "rb") as file:
                     assert file.read() == path.read_bytes()
     for path in layout.modified_ns:
         folder = os.path.dirname(path)
-        states = [(one, snapshots.state_of(top + one, is_listed=True)) for one in (path, f"{path}.new", folder)]
+        paths = path, f"{path}.new", folder
+        states = [(one, one, snapshots.state_of(top, layout, one, is_listed=True)) for one in paths]
         shutil.move(path, f"{path}.new")
         assert snapshotter.differing(states) == [path, f"{path}.new", folder]
 

@@ -14,7 +14,7 @@ from zmesh._runtime.files import modules
 from zmesh._runtime.share.settings import Share
 
 if TYPE_CHECKING:
-    from zmesh._runtime.files.snapshots import Snapshotter, State
+    from zmesh._runtime.files.snapshots import Snapshotter, Use
 
 SETTLED_NS = 50_000_000  # a second change sooner than this may leave the ctime as it is
 SNAPSHOTS_KEPT = 4  # hosts fetch a snapshot as soon as it is made
@@ -63,9 +63,9 @@ class DriverFiles:
         self._snapshots.append((selection, package, ref))
         return package
 
-    def compare(self, states: "list[tuple[str, State]]") -> list[str]:
-        """Return those paths that have changed since they had these states in a snapshot."""
-        return self._snapshotter().differing(states)
+    def compare(self, uses: "list[Use]") -> list[str]:
+        """Return those paths that have changed since the snapshot in which tasks have used them."""
+        return self._snapshotter().differing(uses)
 
     def _snapshotter(self) -> "Snapshotter":
         from zmesh._runtime.files.snapshots import Snapshotter

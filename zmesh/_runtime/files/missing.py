@@ -5,10 +5,12 @@ import os
 import traceback
 
 from zmesh._base.files import aws
+from zmesh._base.tracebacks import as_refusal
 from zmesh._runtime.share.worker import shared
 from zmesh.exceptions import TaskError
 
 _BEGINNING = "The task ran on the host "
+_READ_ONLY_DATABASE = "attempt to write a readonly database"  # SQLite says so without a system call
 _AUTHENTICATION = (
     "zmesh: tasks and actors do not get the key of the program's multiprocessing.Manager(); the workers of "
     "zmesh.Executor and Pool do. Use the Manager of zmesh.util.multiprocessing"
@@ -20,6 +22,7 @@ _MANAGER = (
 
 is_elsewhere = False  # whether this process works for a program on another host
 limit = ""  # why it has no live files, if so
+snapshot_limit = ""  # why it has a snapshot, if so
 
 
 def add_note(error: BaseException) -> None:
@@ -27,6 +30,8 @@ def add_note(error: BaseException) -> None:
     with contextlib.suppress(Exception):  # formatting an exception runs user code, and its attributes may be frozen
         if type(error).__module__ == "multiprocessing.context" and type(error).__name__ == "AuthenticationError":
             error.add_note(_AUTHENTICATION)
+        if snapshot_limit and _READ_ONLY_DATABASE in str(error):
+            as_refusal(error).add_note(snapshot_limit)
         is_explained = any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ()))
         if is_elsewhere and not (is_explained or isinstance(error, TaskError)) and (reason := _explain(error)):
             error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")

@@ -17,7 +17,7 @@ from zmesh._options import archives
 from zmesh._options.archives import File
 from zmesh._options.ignore_files import Exclusions
 from zmesh._runtime.files.cache import unzip
-from zmesh._runtime.share.settings import Share, is_below, rules_of
+from zmesh._runtime.share.settings import FILE_PLACEHOLDER_MODE, Share, is_below, rules_of
 from zmesh.exceptions import ConfigError
 
 BYTES_MAX, FILES_MAX = 16 << 20, 1000
@@ -29,8 +29,9 @@ UNREADABLE = "the program cannot read that"
 UNSHARED = "that is outside the shared directories"
 _IGNORED = (".*", "venv/", "env/", "node_modules/")
 
-# Of a file, its size and modification time. Of a directory, a digest of its names, or "" if it was not listed.
+# Of a file, its `_stamp`. Of a directory, a digest of its names, or "" if it was not listed.
 State = list[int] | str | None
+Use = tuple[str, str, State]  # a path that a task has used, and its real path and state in the snapshot
 
 
 class Layout(NamedTuple):
@@ -40,6 +41,7 @@ class Layout(NamedTuple):
     modified_ns: dict[str, int]
     links: dict[str, str]  # with their real paths
     omitted: dict[str, tuple[bool, str]]  # whether each is a directory, and the reason
+    stamps: dict[str, list[int]] = {}  # of the files
 
     def why_omitted(self, path: str) -> str:
         """Return the reason if a path is a placeholder, or is in one."""
@@ -54,7 +56,7 @@ class _Part:
     def __init__(self, path: str) -> None:
         self.path = path
         self.files: list[File] = []
-        self.layout = Layout([], {}, {}, {})
+        self.layout = Layout([], {}, {}, {}, {})
         self.nbytes = 0
 
     @property
@@ -74,7 +76,7 @@ class Snapshotter:
         """Select as many whole parts of these shared directories as fit, the smallest first."""
         files: list[File] = []
         links = {alias: real for alias, real in self._share.aliases.items() if self._root_of(real) in roots}
-        layout = Layout([], {}, links, {})
+        layout = Layout([], {}, links, {}, {})
         if cwd and not self._share.contains(cwd):
             self._add_unshared(cwd, layout)
         elif self._root_of(real := os.path.realpath(cwd)) in roots:
@@ -90,6 +92,7 @@ class Snapshotter:
                 layout.directories.extend(part.layout.directories)
                 layout.links.update(part.layout.links)
                 layout.omitted.update(part.layout.omitted)
+                layout.stamps.update(part.layout.stamps)
         layout.modified_ns.update({file.path: file.changed_ns for file in files})
         return sorted(files), layout
 
@@ -145,6 +148,7 @@ class Snapshotter:
         elif stat.S_ISREG(status.st_mode) and archives.is_readable(file := archives.file_at(path[1:], path, status)):
             part.files.append(file)
             part.nbytes += file.nbytes
+            part.layout.stamps[path] = _stamp(status)
         else:
             part.layout.omitted[path] = False, UNREADABLE
         return []
@@ -164,28 +168,38 @@ class Snapshotter:
             return True
         return bool(root) and path != root and self._hidden[root].matches(path[1:], is_directory=os.path.isdir(path))
 
-    def differing(self, states: Iterable[tuple[str, State]]) -> list[str]:
-        """Return those paths that have another state here than in a snapshot."""
-        return [path for path, state in states if self._state_of(path, is_listed=bool(state)) != state]
+    def differing(self, uses: Iterable[Use]) -> list[str]:
+        """Return those paths that lead elsewhere, or have another state here, than in a snapshot."""
+        changed = []
+        for path, real, state in uses:
+            is_redirected = path != real and os.path.realpath(path) != real
+            if is_redirected or self._state_of(real, is_listed=bool(state)) != state:
+                changed.append(path)
+        return changed
 
     def _state_of(self, path: str, *, is_listed: bool) -> State:
         if any(map(self._is_hidden, itertools.accumulate(path.split(os.sep)[1:], os.path.join, initial=os.sep))):
             return None
         with contextlib.suppress(OSError):
-            if is_listed and os.path.isdir(path):
-                return _digest_of_names(map(os.path.basename, self._entries(path) or ["/"]))
-        return state_of(path, is_listed=False)
-
-
-def state_of(path: str, *, is_listed: bool) -> State:
-    """Return the state of a path, or None if it does not exist."""
-    try:
-        status = os.stat(path)
-        if stat.S_ISDIR(status.st_mode):
-            return _digest_of_names(set(os.listdir(path)) - {"__pycache__"}) if is_listed else ""
-    except OSError:
+            if not stat.S_ISDIR((status := os.stat(path)).st_mode):
+                return _stamp(status)
+            if not is_listed:
+                return ""
+            paths = self._entries(path)
+            return _digest_of_names(["/"] if paths is None else map(os.path.basename, paths))
         return None
-    return [status.st_size, status.st_mtime_ns]
+
+
+def state_of(top: str, layout: Layout, path: str, *, is_listed: bool) -> State:
+    """Return the state that a real path has in an unpacked snapshot, or None if it does not exist."""
+    if not os.path.isdir(top + path):
+        return layout.stamps.get(path)
+    return _digest_of_names(set(os.listdir(top + path)) - {"__pycache__"}) if is_listed else ""
+
+
+def _stamp(status: os.stat_result) -> list[int]:
+    """A file that has been copied or moved into place may have the size and modification time of the last one."""
+    return [status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino]
 
 
 def _digest_of_names(names: Iterable[str]) -> str:
@@ -204,8 +218,12 @@ def pack(files: list[File], layout: Layout) -> bytes:
     return buffer.getvalue()
 
 
-def unpack(data: bytes, top: str) -> None:
-    """Create a snapshot in a new directory."""
+def unpack(data: bytes, top: str, *, is_guarded: bool = False) -> None:
+    """Create a snapshot in a new directory.
+
+    Args:
+        is_guarded: Whether the guard refuses to open placeholders. They can then be files, as `find -type f` expects.
+    """
     unzip(data, top)
     layout = read_layout(top)
     for path in (*layout.directories, *map(os.path.dirname, (*layout.links, *layout.omitted))):
@@ -218,6 +236,9 @@ def unpack(data: bytes, top: str) -> None:
     for path, (is_directory, _) in layout.omitted.items():
         if is_directory:
             os.makedirs(top + path, exist_ok=True)
+        elif is_guarded:
+            os.close(os.open(top + path, os.O_WRONLY | os.O_CREAT))
+            os.chmod(top + path, FILE_PLACEHOLDER_MODE)
         else:
             os.symlink(os.path.basename(path), top + path)  # a loop, since root could read an empty file of any mode
     for folder, _, _ in os.walk(top, topdown=False):

@@ -1,9 +1,11 @@
 """A worker's side: unpacks packages, and gives tasks the program's modules, and a snapshot if they need one."""
 
+import functools
 import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from zmesh import _system
 from zmesh._base import stamps
 from zmesh._options import archives
 from zmesh._runtime.files import missing, snapshots
@@ -45,6 +47,7 @@ class WorkerFiles:
         self._snapshots = Cache(self._snapshots_root, SNAPSHOTS_BYTES_MAX)
         self._layouts: dict[str, snapshots.Layout] = {}  # of the snapshots in use, by their directories
         self._limit = ""  # why there is a snapshot, and the remedies
+        self._open: list[str] = []  # the files in them that tasks have left open, and may read again unseen
         self._job_id = b""
         self._share: Share | None = None  # for a detached actor, that of the program which has created it
         self.is_detached = False  # whether the job is that of detached actors, which outlive their driver
@@ -85,8 +88,11 @@ class WorkerFiles:
         else:
             digest, hexadecimal = self._ask_driver("snapshot", [cwd, roots])
             oid = bytes.fromhex(hexadecimal)
+        unpack = functools.partial(snapshots.unpack, is_guarded=shared.is_guarded)
+        name = f"files-{digest}" if shared.is_guarded else f"files-{digest}-unguarded"
+        missing.snapshot_limit = self._limit
         with shared.unguarded():
-            top = self._snapshots.get(f"files-{digest}", lambda path: snapshots.unpack(self._get(digest, oid), path))
+            top = self._snapshots.get(name, lambda path: unpack(self._get(digest, oid), path))
             self._layouts[top] = snapshots.read_layout(top)
         aliases = {alias: real for alias, real in share.aliases.items() if any(is_below(real, one) for one in roots)}
         if roots:
@@ -120,10 +126,12 @@ class WorkerFiles:
 
     def problem(self) -> str:
         """Return why the files that tasks have used since the last call were not those of the program, or ""."""
-        if not (used := shared.take_used()):
+        if not (used := dict.fromkeys(self._open, False) | shared.take_used()):
             return ""
-        states = []
+        uses: list[snapshots.Use] = []
         with shared.unguarded():
+            if not self.is_detached:
+                self._open = self._open_files()
             for path, was_opened in used.items():
                 real = os.path.realpath(path)
                 top = next((top for top in self._layouts if is_below(real, os.path.realpath(top))), None)
@@ -133,15 +141,20 @@ class WorkerFiles:
                     continue
                 if reason := self._layouts[top].why_omitted(original):
                     return f"{original} is not in the snapshot, because {reason}. {self._limit}"
-                states.append((original, snapshots.state_of(real, is_listed=was_opened)))
-        if states and not self.is_detached:
-            for path in self._ask_driver("compare", states):
+                state = snapshots.state_of(top, self._layouts[top], original, is_listed=was_opened)
+                uses.append((path.removeprefix(top) if is_below(path, top) else original, original, state))
+        if uses and not self.is_detached:
+            for path in self._ask_driver("compare", uses):
                 if self._share is not None and self._share.contains(path):
                     reason = "has changed since the snapshot was taken"
                 else:
                     reason = "is outside the shared directories"
                 return f"{path} {reason}. {self._limit}"
         return ""
+
+    def _open_files(self) -> list[str]:
+        tops = tuple(f"{os.path.realpath(top)}/" for top in self._layouts)
+        return [path for path in _system.open_descriptors().values() if path.startswith(tops)]
 
     def shared_working_dir(self, path: str) -> str:
         """Return where tasks run if their `working_dir` is in a shared directory."""

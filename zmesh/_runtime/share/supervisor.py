@@ -81,6 +81,8 @@ class Rules:
 
     def check_snapshot(self, path: str, use: Use) -> tuple[int, str]:
         """Return the error number for the use of a path in a snapshot or 0, and a note if that must fail the task."""
+        if use is Use.READ and is_placeholder(path):  # root could read it as an empty file
+            return errno.EACCES, ""
         if use not in _WRITES or (use is Use.ENSURE and os.path.lexists(path)):
             return 0, ""
         if "/__pycache__" in path or (use is Use.UPDATE and _is_database(path)):  # these callers do without
@@ -207,7 +209,7 @@ class Supervisor:
         use = Use.EXAMINE if use is Use.RESOLVE else use
         if copy := rules.in_snapshot(path, follows=use in _WRITES):
             number, note = rules.check_snapshot(copy, use)
-            if not number:
+            if not note:
                 self._used[copy] = self._used.get(copy, False) or use in (Use.READ, Use.LIST)
         else:
             note = rules.check(path, use)

@@ -176,6 +176,11 @@ class Shared:
     def _has_namespace(self) -> bool:
         return bool(self.view.status_file) and not self.view.limit
 
+    @property
+    def is_guarded(self) -> bool:
+        """Whether the guard sees each use of a path."""
+        return self._guard is not None
+
     def unguarded(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which the guard lets this thread do anything."""
         return contextlib.nullcontext() if self._guard is None else self._guard.lifted()
