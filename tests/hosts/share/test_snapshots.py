@@ -121,6 +121,19 @@ def test_a_new_actor_imports_the_current_code(lab):
     run(lab, program)
 
 
+@pytest.mark.parametrize("host", [1, 2])
+def test_the_worker_of_a_pool_reloads_the_edited_source(lab, host):
+    program = f"""
+        import importlib, helper
+        with zmesh.Executor(1, options={{"resources": {{"h{host}": 1}}}}) as executor:
+            for value in 1, 22, 333:
+                write("helper.py", f"X = {{value}}; get = lambda: X; get.__qualname__ = 'get'")
+                importlib.reload(helper)
+                assert executor.submit(helper.get).result() == value
+    """
+    run(lab, program)
+
+
 def test_serve_deploys_the_files_of_its_directory_and_reloads_them_with_a_new_user_config(lab):
     program = """
         import zmesh.serve

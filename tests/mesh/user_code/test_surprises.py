@@ -71,8 +71,9 @@ import os, sys, model, scale
 def read(): return __import__("os").getcwd(), __import__("sys").path[0]
 task, score, executor = zmesh.remote(read), zmesh.remote(model.score), zmesh.Executor(1)
 zmesh.get(task.remote())
-sys.path.insert(0, "/nowhere")
-assert zmesh.get(task.remote())[1] == "/nowhere"
+os.mkdir(added := os.path.abspath("added"))
+sys.path.insert(0, added)
+assert zmesh.get(task.remote())[1] == added
 assert zmesh.get(score.remote()) == executor.submit(model.score).result() == 1
 open("scale.py", "w").write("FACTOR = 22")
 reload(scale)

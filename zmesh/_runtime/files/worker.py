@@ -74,6 +74,12 @@ class WorkerFiles:
         digest, oid, index = options["code"]
         self._program.use_code(self.unpacked(digest, oid), index)
 
+    def renew_code(self) -> None:
+        """Import the program's modules as they are now. An actor has the archive with which it was created. Blocks."""
+        if self._program.code is not None and not self.is_detached:
+            digest, oid, index = self._ask_driver("code", None)
+            self._program.code.use(self.unpacked(digest, bytes.fromhex(oid)), bytes.fromhex(index))
+
     def _enter_snapshot(self, share: Share, options: Mapping[str, Any]) -> None:
         cwd, has_working_dir = self._program.cwd, "working_dir" in options.get("env", ())
         roots = self._unmounted_roots(share)

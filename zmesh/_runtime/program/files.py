@@ -93,7 +93,7 @@ class ProgramFiles:
         self._files = _system.file_view_id()
         self._context: dict[str, Any] = {}
         self._added: list[str] = []  # paths that were added to sys.path
-        self._code: Code | None = None
+        self.code: Code | None = None
         self._own_python_path = os.environ.get("PYTHONPATH", "")
         self._python_path = "", ""  # the driver's PYTHONPATH, and what has replaced it
         self.elsewhere = False  # whether the driver runs on another host or in another container
@@ -138,8 +138,8 @@ class ProgramFiles:
         """Import the program's modules from an archive. See `Code.use`."""
         from zmesh._runtime.program.code import Code
 
-        self._code = self._code or Code(self._may_use)
-        self._code.use(unpacked, index)
+        self.code = self.code or Code(self._may_use)
+        self.code.use(unpacked, index)
         self._set_import_path()
 
     def _set_import_path(self) -> None:
@@ -178,7 +178,7 @@ class ProgramFiles:
             return entry
         if shared.contains(here := shared.locate(path)):
             return here
-        return (self._code and self._code.entry_for(path)) or (entry if self._may_use(path) else None)
+        return (self.code and self.code.entry_for(path)) or (entry if self._may_use(path) else None)
 
     def _has_packages(self, path: str) -> bool:
         is_hidden = self.elsewhere and bool(shared.view.status_file) and shared.contains(path)
@@ -188,11 +188,11 @@ class ProgramFiles:
         """Return what stands for one of the program's own entries of the import path, if anything does."""
         if not self.elsewhere:
             return path
-        if self._code is None:  # until then, zmesh's own imports would search it
+        if self.code is None:  # until then, zmesh's own imports would search it
             return None
         if shared.share is not None and path == os.path.dirname(shared.share.interpreter):
             return None
-        return self._code.entry_for(path) or (path if self._may_use(path) else None)
+        return self.code.entry_for(path) or (path if self._may_use(path) else None)
 
     def restore_directory(self) -> None:
         """Change to the driver's working directory."""

@@ -265,6 +265,9 @@ class Environments:
         """In a driver, answer a FilesRequest."""
         if kind == "compare":
             return self._files().compare(value)
+        if kind == "code":
+            digest, oid, index = self.program_package()["code"]
+            return [digest, oid.hex(), index.hex()]
         if kind == "working_dir":
             package = self._package(value, self._shared_excludes[value], module=False)
         else:

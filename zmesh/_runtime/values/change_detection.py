@@ -53,6 +53,7 @@ class _UserModules:
         self.reimport_counts: dict[str, int] = {}
         # The latest version received for each edited module, so that a worker reloads the module once per version.
         self.versions: dict[str, int] = {}
+        self.fetch_sources: Callable[[], None] | None = None  # see `before_reloads`
 
 
 _surroundings = _Surroundings()
@@ -324,8 +325,15 @@ def mark_reloaded(modules: dict[str, int]) -> None:
     _modules.versions.update(modules)
 
 
+def before_reloads(fetch_sources: Callable[[], None]) -> None:
+    """In a worker, register what gets the edited source of the program's modules to this host."""
+    _modules.fetch_sources = fetch_sources
+
+
 def reload_edited(modules: dict[str, int]) -> None:
     """In a worker, reload the modules of which `edited_modules` has returned other versions in the program."""
+    if _modules.fetch_sources is not None and not modules.items() <= _modules.versions.items():
+        _modules.fetch_sources()
     for name, version in modules.items():
         if _modules.versions.get(name) != version:
             _modules.versions[name] = version

@@ -24,6 +24,7 @@ from zmesh._runtime.program import package_versions, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
 from zmesh._runtime.share import settings as share_settings
 from zmesh._runtime.share.worker import shared
+from zmesh._runtime.values import change_detection
 from zmesh._runtime.worker import virtual_environments as venvs
 from zmesh.exceptions import RuntimeEnvError
 
@@ -51,6 +52,7 @@ class Environment:
     ) -> None:
         self.program = ProgramFiles()
         self.files = WorkerFiles(self.program, fetch, ask_driver)
+        change_detection.before_reloads(self.files.renew_code)
         self._cache = self.files.cache
         self._entered_id = ""  # the ID of the environment that is set up
         self.driver = b""  # the driver of the job, or the one that has created its detached actors
