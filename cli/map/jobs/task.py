@@ -125,6 +125,10 @@ class BatchJournal:
         return outcomes
 
 
+def _is_of_system(temporary: bytes) -> bool:
+    return temporary.rstrip(b"/") in (b"/tmp", b"/var/tmp") or temporary.startswith(b"/var/folders/")  # macOS
+
+
 class JobEnvironment:
     """The environment in which jobs run, as captured from the `zmesh map` process.
 
@@ -183,6 +187,9 @@ class JobEnvironment:
         path, programs = own.get(b"PATH", os.fsencode(os.defpath)), os.fsencode(os.path.dirname(sys.executable))
         if self.finds_own_python and programs not in path.split(b":"):  # a node that ssh has started has a bare PATH
             own[b"PATH"] = programs + b":" + path
+        # To a script, `$TMPDIR/x` would otherwise be `/x`. A directory of its own cannot be replaced by this host's.
+        if _is_of_system(self.environment.get(b"TMPDIR", b"")):
+            own.setdefault(b"TMPDIR", os.fsencode(self.scratch))
         carried = {name: self.environment[name] for name in self.carried if name in self.environment}
         node_id = zmesh.get_runtime_context().get_node_id()
         name = next(node["NodeName"] for node in zmesh.nodes() if node["NodeID"] == node_id)

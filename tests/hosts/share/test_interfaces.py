@@ -103,6 +103,10 @@ def test_shell_jobs(lab):
     assert lab.check(0, script, lab.project()).split() == [*"ABCD", "4"]
 
 
+def test_shell_jobs_have_a_temporary_directory_if_the_command_has_the_systems(lab):
+    assert lab.check(0, "TMPDIR=/var/tmp zmesh map 'echo $TMPDIR/{}' ::: a", lab.project()) == "/tmp/a\n"
+
+
 def test_commands_find_the_libraries_in_shared_directories(lab):
     script = """
         export LD_LIBRARY_PATH=/opt/own:$PWD/lib
