@@ -418,7 +418,8 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
         wait_for_processes: Ignored; `shutdown` always waits.
 
     Raises:
-        MeshError: A worker has left a shared file incomplete as it exited. At the program's exit, this sets status 1.
+        MeshError: A worker has left a shared file incomplete as it exited, or zmesh has refused a file to a task whose
+            result was never read. At the program's exit, this sets status 1.
 
     Example:
         >>> zmesh.shutdown()

@@ -161,3 +161,8 @@ def as_refusal[Error: BaseException](error: Error) -> Error:
 def is_refusal(error: BaseException) -> bool:
     """Return whether `as_refusal` has marked an error."""
     return "_zmesh_refusal" in vars(error)
+
+
+def has_refusal(packed_error: bytes) -> bool:
+    """Like `is_refusal`, without unpickling the error, which runs user code."""
+    return b"_zmesh_refusal" in packed_error

@@ -1,12 +1,16 @@
 """Keeps a pool from ending in silence if the mesh could not run its calls, and the program never fetched a result."""
 
+import atexit
 import contextlib
+import os
+import sys
+import threading
 from collections.abc import Callable
 from concurrent import futures
 from types import TracebackType
 from typing import Any
 
-from zmesh._base.tracebacks import is_refusal
+from zmesh._base.tracebacks import ended_by_error, fail_at_exit, is_refusal
 from zmesh.exceptions import (
     MeshError,
     ObjectLostError,
@@ -17,7 +21,10 @@ from zmesh.exceptions import (
 )
 
 ERRORS_MAX = 10_000
+UNREAD_S = 5.0  # after this time, the first refusal of a file is printed unless the program has seen it
 NO_MEMORY = "hosts share no memory. Pass large arrays with zmesh.put, and return results or write them to a file"
+
+_first_refusal: list[str] = []  # the text of the first error with which zmesh has refused a file to a pool's call
 
 
 class Refusals:
@@ -47,6 +54,8 @@ class Refusals:
         """Like `add`, for an error that a call has raised: it counts if zmesh has refused it a file or module."""
         if is_refusal(error) or isinstance(error, RuntimeEnvError):
             self.add(error)
+        if is_refusal(error):
+            _fail_program(error)
 
     def mark_seen(self, error: BaseException | None) -> None:
         """Raise and catch an error that the program has fetched, so that it counts as seen."""
@@ -60,6 +69,33 @@ class Refusals:
         if errors and all(error.__traceback__ is traceback for error, traceback in errors):
             raise errors[0][0]
         self.verify(is_last=True)
+
+
+def _fail_program(error: BaseException) -> None:
+    """Make the program exit with status 1. One that was written for the standard library may skip or log the error."""
+    if _first_refusal:
+        return
+    _first_refusal.append(text := "\n".join([str(error), *map(str, getattr(error, "__notes__", ()))]))
+    traceback = error.__traceback__
+
+    def print_if_unread() -> None:  # the program may be waiting for what the call would have done
+        if error.__traceback__ is traceback:
+            print(f"zmesh: a call of a pool has failed, and its result has not been read: {text}", file=sys.stderr)
+
+    timer = threading.Timer(UNREAD_S, print_if_unread)
+    timer.daemon = True
+    with contextlib.suppress(RuntimeError):  # the program is exiting
+        timer.start()
+
+
+@atexit.register
+def _fail_if_refused() -> None:
+    if _first_refusal and not (ended_by_error() or hasattr(sys, "ps1")):
+        print(f"zmesh: a call of a pool could not use a file: {_first_refusal[0]}", file=sys.stderr)
+        fail_at_exit()
+
+
+os.register_at_fork(after_in_child=_first_refusal.clear)
 
 
 class Future(futures.Future[Any]):

@@ -161,6 +161,15 @@ def _is_at_root(pid):
         return False
 
 
+def failure(process):
+    """Return the error output of a program that must run to its end, and exit with status 1."""
+    errors = process.communicate(timeout=HANGS_S)[1]
+    assert process.returncode == 1, errors
+    assert "Traceback" not in errors.rpartition("zmesh: ")[2], errors
+    assert "AssertionError" not in errors, errors
+    return errors
+
+
 def finish(process, timeout=2 * HANGS_S):
     """Wait for a process that must succeed without a word on stderr, and return its output."""
     try:

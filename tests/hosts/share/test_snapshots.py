@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.hosts.share.machines import FULL, NO_FUSE, Machines, finish
+from tests.hosts.share.machines import FULL, NO_FUSE, Machines, failure, finish
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,7 @@ def test_a_write_an_omitted_file_and_a_changed_one_fail_the_task(lab):
 def test_an_omitted_file_is_listed_as_a_file(lab):
     program = """
         assert on(1, subprocess.getoutput, "find . -type f -name huge") == "./huge"
-        assert "16 MiB" in error_on(1, os.system, "cat huge")
+        assert "16 MiB" in error_on(1, os.system, "cat huge 2>&-")
     """
     finish(lab.program(program, before="head -c 20000000 /dev/zero >huge", share=""))
 
@@ -195,7 +195,7 @@ def test_a_pool_raises_if_nobody_has_fetched_the_error_of_a_refused_write(lab):
         pool.close()
         assert "read-only" in error_on(0, pool.join)
     """
-    run(lab, program)
+    assert "could not use a file" in failure(lab.program(program, before=FILES, share=""))
 
 
 def test_shell_jobs_read_there_and_fail_if_they_write(lab):

@@ -8,6 +8,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.log import set_route, warn
+from zmesh._base.tracebacks import ended_by_error
 from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
@@ -174,6 +175,8 @@ class DriverSession(Session):
             raise MeshError(
                 f"shared files were left incomplete when workers exited: {'; '.join(self.core.lost_writes)}"
             )
+        if self.unseen.refused and not ended_by_error():
+            raise MeshError(f"{self.unseen.refused} could not use a file, and the program never read that error")
 
     def _disconnect(self) -> None:
         mesh_survives = self._kind == "driver" and (self._node is None or self.information.get("relay"))

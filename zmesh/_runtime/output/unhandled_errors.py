@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from zmesh._base.escaping import escape_unprintable
+from zmesh._base.tracebacks import has_refusal
 from zmesh._base.urls import redact
 from zmesh._core.effects import UnhandledError
 from zmesh._runtime.values.task_errors import describe_error
@@ -18,10 +19,14 @@ class UnhandledErrorReport:
 
     Args:
         log: Prints or logs a message.
+
+    Attributes:
+        refused: The name of a function among them to which zmesh has refused a file, or "".
     """
 
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log = log
+        self.refused = ""
         # How often each (function, exception class) has recurred after its first report.
         self._repeats: Counter[tuple[str, str]] = Counter()
 
@@ -29,6 +34,8 @@ class UnhandledErrorReport:
         """Report a failed task whose last ref was deleted without a `get`."""
         if effect.status == FAILED:
             kind, details, _ = describe_error(effect.value)
+            if has_refusal(effect.value):
+                self.refused = escape_unprintable(effect.function)
         else:
             kind, text, _ = effect.value
             details = f"{kind}: {text}"
