@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, UID, Machines, finish
+from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, UID, Machines, failure, finish
 from tests.until import HANGS_S, until
 
 pytestmark = pytest.mark.slow
@@ -142,6 +142,88 @@ def test_actors_nested_tasks_and_new_interpreters_are_fenced(site):
     finish(site.program(program))
 
 
+NAMINGS = {
+    "argument": "call.options(**there).remote(use, PATH[0])",
+    "path argument": "call.options(**there).remote(use, Path.home().joinpath(*NAME.split('/')))",
+    "captured": "zmesh.remote(**there)(lambda: use(PATH[0])).remote()",
+    "tilde": "call.options(**there).remote(lambda path: use(os.path.expanduser(path)), '~/' + NAME)",
+    "module": "zmesh.remote(**there)(lambda: use(__import__('app').FOLDER)).remote()",
+}
+
+
+@pytest.mark.parametrize(("number", "naming"), list(enumerate(NAMINGS)))
+def test_a_hidden_directory_that_a_call_names_is_the_programs(site, number, naming):
+    name = [".cache/app", ".app", ".local/share/app", ".config/app", ".app"][number] + str(number)
+    program = f"""
+        NAME = {name!r}
+        PATH = [os.path.expanduser("~/" + NAME)]  # a variable that holds the path itself would name it in every case
+        write("app.py", f"import pathlib; FOLDER = pathlib.Path.home() / {{NAME!r}}")
+        if {naming == "module"}:
+            import app
+        for host in 1, 2:
+            there = {{"resources": {{f"h{{host}}": 1}}, "num_cpus": 0}}
+            for use in (
+                lambda path: os.path.exists(f"{{path}}/in"),
+                lambda path: glob.glob(f"{{path}}/*"),
+                lambda path: os.system(f"exec 2>&-; mkdir -p {{path}}; touch {{path}}/out"),
+            ):
+                if os.environ["ZMESH_SHARE"]:
+                    zmesh.get({NAMINGS[naming]})
+                else:
+                    assert f"ZMESH_SHARE={{PATH[0]}}\\n" in error_on(0, zmesh.get, {NAMINGS[naming]})
+    """.replace("\\\\n", "\\n")
+    for before in "", f"mkdir -p ~/{name}; touch ~/{name}/in":
+        finish(site.program(program, before=before, share=""))
+    if not site.limit:
+        finish(site.program(program, share=f"{HOME}/{name}"))
+        assert site.path(0, f"{HOME}/{name}/out").exists()
+
+
+def test_other_hidden_directories_stay_the_hosts(site):
+    program = """
+        def fill(*names):
+            os.makedirs(os.path.expanduser("~/.cache/unused"), exist_ok=True)
+            for name in names:
+                os.makedirs(path := os.path.expanduser(name if name[0] in "/~" else "~/." + name), exist_ok=True)
+                write(f"{path}/model", "")
+        home = os.path.expanduser("~")
+        for host in 1, 2:
+            on(host, fill, f"~/.cache/huggingface/hub", "~/.declared", os.environ["TOOL"].replace(home, "~"), "unnamed")
+            assert "is not shared" in error_on(host, fill, "~/.cache/unused")
+    """
+    finish(site.program(program, ZMESH_PER_HOST="~/.declared", TOOL=f"{HOME}/.tool"))
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "pool.apply_async(os.listdir, [path]).wait()",
+        "error_on(0, pool.apply, os.listdir, [path]); pool.close(); pool.join()",
+        "zmesh.wait([begin(1, os.listdir, path)])",
+    ],
+)
+def test_a_program_that_passes_over_a_refusal_exits_with_status_1(site, ending):
+    program = f"""
+        from zmesh.util.multiprocessing import Pool
+        pool, path = Pool(1, options={{"resources": {{"h1": 0.5}}}}) if "pool" in {ending!r} else None, "/mnt/data"
+        {ending}
+    """
+    errors = failure(site.program(program))
+    assert "could not use a file" in errors
+    assert "Add /mnt/data to" in errors
+
+
+def test_a_program_that_waits_for_the_work_of_a_refused_call_is_told(site):
+    program = """
+        from zmesh.util.multiprocessing import Pool
+        pool = Pool(1, options={"resources": {"h1": 1}})
+        pool.apply_async(os.listdir, ["/mnt/data"])
+        while "Add /mnt/data to" not in read("/tmp/.errors"):
+            time.sleep(0.1)
+    """
+    failure(site.start(0, "python main.py 2>/tmp/.errors", site.project(program)))
+
+
 def test_the_laptops_interpreter_leads_to_one_in_the_hosts_home():
     def environment(venv, number):
         return f"""
@@ -178,7 +260,7 @@ def test_directories_at_the_top_that_the_host_lacks_are_fenced():
             for spelling in path, os.path.expanduser(path):
                 assert f"ZMESH_SHARE={expected}" in error_on(1, lambda: glob.glob(os.path.expanduser(f"{spelling}/*")))
         assert on(1, lambda: Path("~/p/main.py").expanduser().read_text()) == read(__file__)
-        on(1, os.makedirs, "/Users/me/.tool/models")
+        on(1, lambda name: os.makedirs(f"/Users/me/{name}/models"), ".tool")
     """
     with Machines(FULL) as lab:
         directory = lab.project(program)

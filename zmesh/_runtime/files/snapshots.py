@@ -41,7 +41,7 @@ class Layout(NamedTuple):
     modified_ns: dict[str, int]
     links: dict[str, str]  # with their real paths
     omitted: dict[str, tuple[bool, str]]  # whether each is a directory, and the reason
-    stamps: dict[str, list[int]] = {}  # of the files
+    stamps: dict[str, list[int]]  # of the files
 
     def why_omitted(self, path: str) -> str:
         """Return the reason if a path is a placeholder, or is in one."""

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
+from zmesh._base import hidden_paths
 from zmesh._core.effects import Send
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context
@@ -217,8 +218,10 @@ class Environments:
             return self._program
         from zmesh._runtime.program import package_versions
 
+        modules = change_detection.user_modules()
+        hidden_paths.note_globals([sys.modules["__main__"], *modules])
         with _packing:
-            code = self._files().code(change_detection.user_modules(), self.here.get("excludes", ()))
+            code = self._files().code(modules, self.here.get("excludes", ()))
             return {"code": code, "versions": (self._session.job, package_versions.summary())}
 
     def options_for_detached(self, options: SpecOptions) -> SpecOptions:

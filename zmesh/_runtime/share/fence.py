@@ -50,7 +50,8 @@ class Fence(NamedTuple):
     def directory_to_add(self, path: str, *, is_directory: bool) -> str:
         """Return the highest directory that holds a path and may be shared, short of all disks. Otherwise ""."""
         directory = path if is_directory else os.path.dirname(path)
-        top = self.top_of(directory) or directory
+        is_hidden = any(map(self.is_hidden, ancestors(directory)))  # what is beside it may be secret
+        top = directory if is_hidden else self.top_of(directory) or directory
         candidates = [above for above in ancestors(directory) if len(above) >= len(top)]
         for candidate in reversed(candidates):
             holds_home = candidate in ancestors(self.home) or candidate in HOMES or self._is_home(candidate)
@@ -80,7 +81,8 @@ class Fence(NamedTuple):
             )
         above, name = os.path.split(directory)
         is_new = (names := self.tops.get(above)) is not None and name not in names
-        creation = f"    mkdir -p {shlex.quote(directory)}\n" if is_new else ""
+        may_be_new = is_new or any(map(self.is_hidden, ancestors(directory)))
+        creation = f"    mkdir -p {shlex.quote(directory)}\n" if may_be_new else ""
         return (
             f"{path} is not shared. Add {directory} to {SHARE_VARIABLE}, or to {PER_HOST_VARIABLE} if each host has "
             f"its own:\n{creation}    {self.line_to_add(directory)}"

@@ -138,6 +138,7 @@ class Supervisor:
         self._helper = helper
         self._messages = msgpack.Unpacker(unicode_errors="surrogateescape")
         self._rules: Rules | None = None
+        self._hidden: dict[str, str] = {}  # the note for each of the program's hidden entries of the home directory
         self._worker = 0
         self._is_runner = self._awaits_command = False  # a job's runner is not guarded, nor is its launcher
         self._exempt: Counter[int] = Counter()
@@ -187,6 +188,8 @@ class Supervisor:
                 self._worker, self._rules = arguments[0], Rules(*arguments[1:])
             elif name == "temporary" and self._rules is not None:
                 self._rules.fence_files(*arguments)
+            elif name == "hidden":
+                self._hidden = arguments[0]
             elif name == "await_command":
                 self._is_runner = self._awaits_command = True
             elif name == "exempt":
@@ -200,14 +203,27 @@ class Supervisor:
         with contextlib.suppress(OSError):  # the worker has exited
             self._link.sendall(data)
 
+    def _check_hidden(self, path: str, use: Use) -> str:
+        """A module may create its directory as it is imported, whether or not its tasks use that."""
+        if not self._hidden or "/." not in path:
+            return ""
+        entry = next((above for above in ancestors(path) if above in self._hidden), "")
+        if path == entry and (use is Use.ENSURE or (use is Use.EXAMINE and os.path.isdir(path))):
+            return ""
+        return self._hidden.get(entry, "")
+
     def _judge(self, thread: int, path: str, use: Use) -> int:
         rules = self._rules
         self._awaits_command = self._awaits_command and (path, use) != (_SHELL, Use.READ)
-        if rules is None or self._awaits_command or self._exempt.get(thread):
+        if self._awaits_command or self._exempt.get(thread):
             return 0
         may_find_source = use is Use.RESOLVE or (use is Use.EXAMINE and path.endswith(".py"))
         use = Use.EXAMINE if use is Use.RESOLVE else use
-        if copy := rules.in_snapshot(path, follows=use in _WRITES):
+        if note := self._check_hidden(path, use):
+            number = errno.EACCES
+        elif rules is None:
+            return 0
+        elif copy := rules.in_snapshot(path, follows=use in _WRITES):
             number, note = rules.check_snapshot(copy, use)
             if not note:
                 self._used[copy] = self._used.get(copy, False) or use in (Use.READ, Use.LIST)

@@ -1,6 +1,7 @@
 """Tells workers on other hosts which temporary files the program's user has, ahead of the calls that could name them.
 
-All other names in /tmp are each host's own, so the fence cannot cover that directory as a whole.
+All other names in /tmp are each host's own, so the fence cannot cover that directory as a whole. The same goes for
+the hidden entries of the home directory, so the list also has those that the program has named.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from zmesh import _system
+from zmesh._base import hidden_paths
 from zmesh._core.effects import Send
 from zmesh._core.tasks.shared_files import has_calls
 from zmesh._options.limits import is_text
@@ -40,11 +42,13 @@ class Watcher:
         self._entries: dict[str, dict[tuple[str, int], os.stat_result]] = {}  # of each directory, by (path, inode)
         self._covered: dict[str, dict[str, bool]] = {}  # of each directory: whether each path is a directory
         self._spent_until_s = self._recheck_s = 0.0
+        self._hidden: list[str] = []
         self._message = TemporaryFiles(0, {})
 
     def current(self) -> TemporaryFiles:
         """Return the files. The message is the same object for as long as they are the same."""
-        if sum(map(self._list_if_changed, self._ignored)) + self._recheck_old():
+        has_named_more = len(self._hidden) != len(hidden_paths.named)
+        if sum(map(self._list_if_changed, self._ignored)) + self._recheck_old() + has_named_more:
             found = [
                 (status.st_ctime_ns, path, stat.S_ISDIR(status.st_mode))
                 for entries in self._entries.values()
@@ -54,6 +58,8 @@ class Watcher:
             newest = sorted(found)[-FILES_MAX:]
             files = {path: [is_directory, changed_ns >= self._began_ns] for changed_ns, path, is_directory in newest}
             files |= {path: [kind, True] for covered in self._covered.values() for path, kind in covered.items()}
+            self._hidden = hidden_paths.named.copy()
+            files |= {path: [_may_be_directory(path), True] for path in self._hidden if is_text(path)}
             if files != self._message.files:
                 self._message = TemporaryFiles(max(time.time_ns(), self._message.version + 1), files)
         return self._message
@@ -97,6 +103,10 @@ class Watcher:
         self._listed_ns[directory] = changed_ns if abs(start_ns - changed_ns) > _TICK_NS else 0
         self._spent_until_s = max(self._spent_until_s, start_s) + (time.monotonic() - start_s) / SCAN_SHARE
         return entries.keys() != known.keys() or covered != was_covered
+
+
+def _may_be_directory(path: str) -> bool:
+    return os.path.isdir(path) or not (os.path.exists(path) or os.path.splitext(path)[1])
 
 
 def _covers() -> set[str]:

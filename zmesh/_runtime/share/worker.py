@@ -4,6 +4,7 @@ import contextlib
 import errno
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from time import monotonic
@@ -16,7 +17,7 @@ from zmesh._base.tracebacks import as_refusal
 from zmesh._core.tasks.shared_files import News
 from zmesh._options.limits import JOB_NAMESPACES_VARIABLE, PER_HOST_VARIABLE, SHARE_VARIABLE
 from zmesh._runtime.share import temporary_files
-from zmesh._runtime.share.fence import ENCLOSING_VARIABLE, ancestors
+from zmesh._runtime.share.fence import ENCLOSING_VARIABLE, Fence, ancestors
 from zmesh._runtime.share.settings import (
     TEMPORARY_FILES,
     Share,
@@ -63,7 +64,9 @@ class Shared:
         self._failure = -inf, 0, ""  # the latest error that fails tasks: (when it was read, number, note)
         self._zones: Table | None = None  # if there is a fence or a guard
         self._temporary = TemporaryFiles(0, {})
+        self._hidden: dict[str, str] = {}  # the error for each spelling of the hidden entries among those
         self._guard: Guard | None = None
+        self._guard_lock = threading.Lock()  # the reactor's thread may need it too, and a process can have only one
         self._rules: list[Any] = []  # of that
         self._helper = -1
         self._directories: Sequence[str] = ()
@@ -100,6 +103,7 @@ class Shared:
     def join(self, share: Share | None, *, is_local: bool) -> None:
         """Begin to work for a job. `is_local` says that its program runs on this machine."""
         self.share = share if self._has_view or is_local else None
+        self._fence_hidden()
 
     def use_own(self, share: Share) -> None:
         """In a detached actor, use these directories, which this host has in common with the program's machine."""
@@ -119,17 +123,15 @@ class Shared:
         rules = [unreachable, lacking, self._directories, self.view.limit or limit, limit, snapshots]
         if rules == self._rules:
             return
-        if self._guard is None:
-            from zmesh._runtime.share.guard import Guard
-
-            try:
-                self._guard, self.is_mounted = Guard(self._helper), True
-            except OSError as error:
-                if share.fence:
-                    raise RuntimeEnvError(
-                        f"{limit}. Nor can {os.uname().nodename} check which files tasks use: {error.strerror}. "
-                        f"If they only read files by relative paths:\n    export {PER_HOST_VARIABLE}=/"
-                    ) from None
+        try:
+            with self._guard_lock:
+                self._start_guard()
+        except OSError as error:
+            if share.fence:
+                raise RuntimeEnvError(
+                    f"{limit}. Nor can {os.uname().nodename} check which files tasks use: {error.strerror}. "
+                    f"If they only read files by relative paths:\n    export {PER_HOST_VARIABLE}=/"
+                ) from None
         self._rules = rules
         if self._guard is not None:
             if not self._has_namespace:
@@ -137,6 +139,14 @@ class Shared:
                     self._use_zones(Zones(share, lacking, self._directories))
             self._guard.tell("rules", os.getpid(), *rules)
             self._guard.tell("temporary", self._temporary.files)
+            self._fence_hidden()
+
+    def _start_guard(self) -> "Guard":
+        if self._guard is None:
+            from zmesh._runtime.share.guard import Guard
+
+            self._guard, self.is_mounted = Guard(self._helper), True
+        return self._guard
 
     def guard_command(self, rules: Mapping[str, Any]) -> "Guard":
         """In the runner of a job, guard its command, but not this process; see files/jobs/fencing.py.
@@ -194,13 +204,15 @@ class Shared:
         if self._zones is None or not os.path.isabs(path):
             return False
         zone, decisive = self._zones.find(path := os.path.normpath(path))
+        if self._hidden and not self._hidden.keys().isdisjoint(ancestors(path)):
+            return True
         if not decisive:
             return not self._temporary.files.keys().isdisjoint(ancestors(path))
         return zone == Zone.FENCED or (zone == Zone.SHARED and not self._has_namespace)
 
     def refuses_in_mount(self, path: str) -> bool:
         """Return whether the mount shows a directory of the program's machine at this path, and refuses every use."""
-        return self._has_namespace and self.is_fenced(path)
+        return self._has_namespace and self.is_fenced(path) and self._hidden.keys().isdisjoint(ancestors(path))
 
     def fence_files(self, version: int, files: dict[str, Any]) -> None:
         """Follow a TemporaryFiles message, and pass it on ahead of this worker's own calls."""
@@ -214,6 +226,22 @@ class Shared:
                 file.write(msgpack.packb([version, files]))
         elif self._guard is not None and self._rules:  # not that of a job, whose program is on this host
             self._guard.tell("temporary", files)
+        self._fence_hidden()
+
+    def _fence_hidden(self) -> None:
+        """Guard the hidden entries of the home that the program has named. No mount covers those, on any host."""
+        if self._zones is None or self.share is None or not self.share.fence:
+            return
+        fence = Fence(*self.share.fence)
+        with self._guard_lock, contextlib.suppress(OSError):  # on a host that cannot check paths, they stay its own
+            hidden = {
+                spelling: fence.advice(path, is_directory=is_directory)
+                for path, (is_directory, _) in self._temporary.files.items()
+                for spelling in self._zones.hidden_spellings(path)
+            }
+            if hidden != self._hidden:
+                self._hidden = hidden
+                self._start_guard().tell("hidden", hidden)
 
     def contains(self, path: str) -> bool:
         """Return whether a path of this host is in a shared directory."""

@@ -41,6 +41,20 @@ class Table:
             below = above
         return Zone.OWN, ""
 
+    def hidden_spellings(self, path: str) -> list[str]:
+        """Return the paths that would mean this host's own files in place of a hidden entry of the user's home.
+
+        There are none if the entry is shared, is declared to be each host's own, or holds something of that kind.
+        """
+        if not is_below(path, home := self._all_homes[0]):
+            return []
+        spellings = [other + path[len(home) :] for other in dict.fromkeys(self._all_homes)]
+        for spelling in spellings:
+            _, decisive = self.find(spelling)
+            if decisive in self.zones or not decisive or any(is_below(other, spelling) for other in self.zones):
+                return []
+        return spellings
+
     def is_hidden(self, path: str) -> bool:
         """Return whether a path is a hidden entry of the home directory, which means this host's."""
         directory, name = os.path.split(path)

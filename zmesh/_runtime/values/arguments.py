@@ -4,6 +4,7 @@ import pickle
 import sys
 from typing import Any
 
+from zmesh._base import hidden_paths
 from zmesh._base.tracebacks import call_site as call_site
 from zmesh._runtime.program.surprises import report_draws, watched
 
@@ -41,11 +42,12 @@ def pack_plain(args: tuple[Any, ...]) -> bytes | None:
     Also return None for other types. They need full serialization, because they may contain refs, buffers or
     user-defined classes.
     """
-    if not _SMALL.issuperset(map(type, args)) and (
-        not _PLAIN.issuperset(map(type, args)) or sum(map(sys.getsizeof, args)) > INLINE_BYTES_MAX
-    ):
+    has_text = not _SMALL.issuperset(map(type, args))
+    if has_text and (not _PLAIN.issuperset(map(type, args)) or sum(map(sys.getsizeof, args)) > INLINE_BYTES_MAX):
         return None
     data = pickle.dumps((args, _NO_KEYWORDS), 5)
+    if has_text:
+        hidden_paths.note(data)
     return data if len(data) <= INLINE_BYTES_MAX else None
 
 

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base import hidden_paths
 from zmesh._base.generators import GLOBAL_GENERATORS, is_global_generator
 from zmesh._base.pickling import REDUCERS, DispatchTable
 from zmesh._runtime.values import slices
@@ -46,7 +47,7 @@ def plain_table() -> DispatchTable:
     sources, merged = _merged.latest
     if sources != (len(sys.modules), copyreg.dispatch_table, REDUCERS):
         sources = len(sys.modules), dict(copyreg.dispatch_table), dict(REDUCERS)
-        merged = slices.reducers() | sources[1] | sources[2]
+        merged = _path_reducer() | slices.reducers() | sources[1] | sources[2]
         merged[object] = _reduce_sentinel
         for cls in filter(None, (getattr(sys.modules.get(module), name, None) for module, name in _SINGLETONS)):
             merged[cls] = functools.partial(_reduce_possible_singleton, merged.get(cls))
@@ -59,11 +60,16 @@ def table() -> DispatchTable:
 
     The table is a plain dict, because lookups in cloudpickle's own ChainMap are slow.
     """
-    reducers: DispatchTable = {**slices.reducers(), **copyreg.dispatch_table, **REDUCERS, **_own_reducers()}
+    reducers: DispatchTable = _path_reducer() | slices.reducers() | copyreg.dispatch_table | REDUCERS | _own_reducers()
     tempfile = sys.modules.get("tempfile")
     if tempfile is not None:
         reducers[tempfile._TemporaryFileWrapper] = _reduce_temporary
     return reducers
+
+
+def _path_reducer() -> DispatchTable:
+    cls = getattr(sys.modules.get("pathlib"), "PosixPath", None)
+    return {} if cls is None else {cls: hidden_paths.reduce_path}
 
 
 @functools.cache

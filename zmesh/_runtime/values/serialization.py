@@ -21,6 +21,7 @@ import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from zmesh._base import hidden_paths
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.interrupts import is_from_handler
 from zmesh._runtime.host.steps import in_steps
@@ -118,6 +119,7 @@ def pack(
     stack.append(refs)
     try:
         chunks = _dump(value, refs, pickle_buffers, known=known, found=found)
+        hidden_paths.note(chunks[0])
         if not pickle_buffers:
             return Packed(chunks, [], refs, sum(map(len, chunks)))
         buffers = list(map(pickle.PickleBuffer.raw, pickle_buffers))
@@ -153,6 +155,7 @@ def _pack_with(dumps: Callable[..., bytes], value: Any, what: str, **options: An
         buffers = [buffer.raw() for buffer in pickle_buffers]
     except Exception as error:
         raise unpicklable(value, what, error) from error
+    hidden_paths.note(data)
     return Packed([data], buffers, refs, len(data) + sum(view.nbytes for view in buffers))
 
 
@@ -317,7 +320,8 @@ def dumps_function(
     if captured is not None:
         captured.add_callable(first)
         captured.complete()
-    return b"".join(chunks), refs
+    hidden_paths.note(data := b"".join(chunks), len(data))
+    return data, refs
 
 
 def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
