@@ -12,17 +12,15 @@ from collections.abc import Iterable
 from types import ModuleType
 from typing import Any
 
-ENTRIES_MAX = 100
-VALUE_BYTES_MAX = 64 * 1024  # of a value's pickle that are searched
+ENTRIES_MAX = 200
+VALUE_BYTES_MAX = 16 * 1024  # of a value's pickle that are searched
 
 _HOME = os.path.abspath(os.path.expanduser("~"))
-_NAME = rb"[\w.+@-]+"
-# The entry is in the home directory itself, or in one of those that all applications use. In a pickle, `~` counts only
-# at the start of a string, so that a mention in a docstring does not.
-_ENTRY = rb"(?s)(?:%b|\x8c.~)/(\.(?:(?:cache|config|local/share|local/state)/)?%b)" % (
-    re.escape(os.fsencode(_HOME)),
-    _NAME,
-)
+# An entry is in the home directory itself, or in one of those that all applications use.
+_ENTRY = rb"(\.(?:(?:cache|config|local/share|local/state)/)?[\w.+@-]+)"
+# Each pattern begins with a literal, which makes the search fast. `~` counts only at the start of a pickled string, so
+# that a mention in a docstring does not.
+_PATTERNS = re.escape(os.fsencode(_HOME)) + b"/" + _ENTRY, rb"(?s)~/(?<=\x8c.~/)" + _ENTRY
 # Each host has its own of these, even if the program names them: the caches of libraries, and a login's credentials.
 _OF_HOSTS = frozenset(
     "cache config local huggingface torch torch_extensions matplotlib numba pip uv keras triton nv jax zmesh "  # noqa: SIM905
@@ -37,12 +35,12 @@ def note(data: bytes, end: int = VALUE_BYTES_MAX) -> None:
     """Collect the entries that the beginning of a pickle names. Thread-safe."""
     if data.find(b"/.", 0, end) < 0:
         return
-    for name in set(re.findall(_ENTRY, data[:end])) - _seen:
-        if len(named) < ENTRIES_MAX:
-            _seen.add(name)
-            path = os.path.join(_HOME, os.fsdecode(name))
-            if not _is_of_hosts(path):
-                named.append(path)
+    for pattern in _PATTERNS:
+        for name in re.compile(pattern).findall(data, 0, end):
+            if name not in _seen and len(_seen) < ENTRIES_MAX:
+                _seen.add(name)
+                if not _is_of_hosts(path := os.path.join(_HOME, os.fsdecode(name))):
+                    named.append(path)
 
 
 def _is_of_hosts(path: str) -> bool:
