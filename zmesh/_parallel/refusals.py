@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import errno
 import os
 import sys
 import threading
@@ -54,7 +55,8 @@ class Refusals:
         """Like `add`, for an error that a call has raised: it counts if zmesh has refused it a file or module."""
         if is_refusal(error) or isinstance(error, RuntimeEnvError):
             self.add(error)
-        if is_refusal(error):
+        is_disk_full = getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)  # as it would be without zmesh
+        if is_refusal(error) and not is_disk_full:
             _fail_program(error)
 
     def mark_seen(self, error: BaseException | None) -> None:

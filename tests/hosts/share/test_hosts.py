@@ -6,7 +6,7 @@ import sysconfig
 
 import pytest
 
-from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, UID, Machines, finish
+from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, UID, Machines, failure, finish
 from tests.until import HANGS_S, until
 
 pytestmark = pytest.mark.slow
@@ -161,7 +161,8 @@ def test_hidden_files_and_links_that_leave(lab):
             assert "Add /etc to ZMESH_SHARE" in error_on(0, executor.submit(os.path.exists, "outside/passwd").result)
             assert executor.submit(os.path.exists, "main.py").result()
     """
-    finish(lab.program(program, before="touch .env; echo .env >.zmeshignore; echo '*' >.gitignore; ln -s /etc outside"))
+    before = "touch .env; echo .env >.zmeshignore; echo '*' >.gitignore; ln -s /etc outside"
+    assert "a call of a pool could not use a file" in failure(lab.program(program, before=before))
 
 
 def test_a_link_that_leaves_can_be_listed_and_examined_but_not_resolved(lab):
