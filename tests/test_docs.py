@@ -35,16 +35,14 @@ GUIDES = {
     "README.md": (),
     "docs/start/quickstart.md": (),
     "docs/start/coming-from-ray.md": (),
-    "docs/operations/autoscaling.md": (),
     "docs/operations/monitoring.md": (),
-    "docs/operations/fault-tolerance.md": (),
     "docs/guides/tasks.md": (),
     "docs/guides/actors.md": (),
     "docs/guides/memory.md": (),
     "docs/guides/script-variables.md": (),
     "docs/guides/resources.md": (),
     "docs/guides/runtime-env.md": (),
-    "docs/guides/testing.md": ("pytest",),
+    "docs/guides/testing.md": (),
     "docs/guides/integrations.md": ("dask[array]", "joblib", "optuna"),
     "docs/libraries/data.md": ("[data]",),
     "docs/libraries/data-files.md": ("[data]",),
@@ -155,7 +153,7 @@ def test_the_glossary_defines_each_term_once() -> None:
     assert [term for term, count in counts.items() if count > 1] == []
 
 
-DESIGN_PAGES = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem not in ("architecture", "index")]
+DESIGN_PAGES = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem != "architecture"]
 
 
 @pytest.mark.parametrize("layer", ["_core", "_runtime"])
@@ -168,10 +166,10 @@ def test_the_overview_lists_each_package_of_the_engine(layer: str) -> None:
 
 def test_the_overview_links_each_design_page() -> None:
     overview = (ROOT / "docs/internals/architecture.md").read_text()
-    navigation = (ROOT / "docs/internals/index.md").read_text().splitlines()
+    navigation = (ROOT / "docs/index.md").read_text().splitlines()
     for page in DESIGN_PAGES:
         assert f"({page.name})" in overview, page.name
-        assert page.stem in navigation, page.name
+        assert f"internals/{page.stem}" in navigation, page.name
 
 
 @pytest.mark.parametrize("page", [ROOT / "docs/internals/architecture.md", *DESIGN_PAGES], ids=lambda page: page.stem)

@@ -2,7 +2,7 @@
 
 Hosts have their own hidden entries, which is right for the caches of libraries. Nothing on the disk tells those from
 a program's data, but the program passes the paths of its data around. The fence covers these; see
-docs/internals/fence.md.
+docs/internals/share.md.
 """
 
 import os

@@ -4,7 +4,6 @@
 public methods, and do not call their `__init__`.
 """
 
-import contextlib
 import logging
 import queue
 import threading
@@ -13,14 +12,14 @@ from functools import cached_property, partial
 from multiprocessing import TimeoutError as PoolTimeoutError
 from multiprocessing import pool as standard
 from time import monotonic
-from types import FunctionType
 from typing import Any, cast
 
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.chunks import Completions, ItemFuture, call_each, chunks_of
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.latch import Latch
-from zmesh._parallel.slices import SlicedMap, sliced
+from zmesh._parallel.refusals import Refusals
+from zmesh._parallel.slices import LastMap, SlicedMap
 from zmesh._parallel.stub import SentAsStub
 from zmesh._runtime.program import ray_mode
 
@@ -35,8 +34,7 @@ class AsyncResult(standard.AsyncResult[Any]):
         joined: Combines the results of the chunks into the final result.
         callback: Called with the result before `get` returns it.
         error_callback: Called with the exception before `get` raises it.
-        calling_back: Held during a callback. The standard library calls those of a pool one at a time.
-        verify: Called before `get` returns; see `Refusals.verify`.
+        calling_back, refusals: Those of the pool.
     """
 
     def __init__(
@@ -46,9 +44,10 @@ class AsyncResult(standard.AsyncResult[Any]):
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
         calling_back: "threading.RLock | None" = None,
-        verify: Callable[[], object] = tuple,
+        refusals: Refusals | None = None,
     ) -> None:
-        self._joined, self._calling_back, self._verify = joined, calling_back or threading.RLock(), verify
+        self._joined, self._calling_back = joined, calling_back or threading.RLock()
+        self._refusals = refusals or Refusals()
         self._callbacks = callback, error_callback
         self._futures = futures
         self._number_left, self._chunksize = len(futures), 1  # progress bars read these names
@@ -81,8 +80,7 @@ class AsyncResult(standard.AsyncResult[Any]):
                 return
             self._error = error = cast("BaseException", failed.error)
             if error_callback is not None:
-                with contextlib.suppress(type(error)):
-                    raise error  # so it counts as seen by the program; see refusals.py
+                self._refusals.mark_seen(error)
                 with self._calling_back:
                     error_callback(error)
         except Exception:
@@ -96,16 +94,19 @@ class AsyncResult(standard.AsyncResult[Any]):
         Raises:
             multiprocessing.TimeoutError: The result was not ready within `timeout` seconds.
         """
-        if not self._done.wait(timeout):
+        self.wait(timeout)
+        if not self._done.is_set():
             raise PoolTimeoutError
         if self._error is not None:
             raise self._error
-        self._verify()
+        self._refusals.verify()
         return self._value
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait for the result, for up to `timeout` seconds."""
-        self._done.wait(timeout)
+        if not self._done.is_set():
+            self._refusals.check_wait(timeout)
+            self._done.wait(timeout)
 
     def ready(self) -> bool:
         """Return whether the call has finished."""
@@ -129,8 +130,7 @@ class IMapIterator:
         # Futures in the order in which `next` returns their results, and None behind the last.
         self._futures: queue.SimpleQueue[ItemFuture[Any] | None] = queue.SimpleQueue()
         self._head: ItemFuture[Any] | None = None  # it was not ready at a timeout
-        self._completions = Completions()
-        self._verify: Callable[[], object] = tuple  # set by the pool
+        self._completions = Completions(Refusals())  # `Pool` replaces those with its own
         self._reading = threading.Lock()
 
     def __iter__(self) -> "IMapIterator":
@@ -146,6 +146,8 @@ class IMapIterator:
         with self._reading:
             try:
                 if self._head is None:
+                    if self._futures.empty():
+                        self._completions.refusals.check_wait(timeout)
                     self._head = self._futures.get(timeout=timeout)
                 if self._head is None:
                     self._futures.put(None)
@@ -154,7 +156,7 @@ class IMapIterator:
             except queue.Empty, TimeoutError:
                 raise PoolTimeoutError from None
             future, self._head = self._head, None
-        self._verify()
+        self._completions.refusals.verify()
         try:
             return future.outcome()
         except StopIteration as error:  # it would end the caller's loop, and drop the remaining results
@@ -263,8 +265,9 @@ class Pool(SentAsStub, standard.Pool):
         self._executor._settings.awaits_workers = False  # the standard library terminates a Pool at exit
         self._executor._engines.inherit_now()
         self._feeders: list[_Feeder] = []
-        self._last_sliced: tuple[Any, bool, Any] = None, False, None
-        self._calling_back = threading.RLock()
+        self._last_map = LastMap()
+        self._refusals: Refusals = self._executor._settings.refusals
+        self._calling_back = threading.RLock()  # the standard library runs a pool's callbacks one at a time
         self._state = standard.RUN
 
     # Libraries find the number of workers under these names. A program may assign them, and a subclass replace them.
@@ -362,19 +365,21 @@ class Pool(SentAsStub, standard.Pool):
         is_star: bool,
     ) -> AsyncResult:
         self._check_running()
+        chunksize = as_integer("chunksize", chunksize or 0, 0, INT32_MAX)
         # Chunks are immutable, so that a call may wait for the host that has its arguments. Ranges stay small.
         items: Any = iterable if type(iterable) is range else tuple(iterable)
         executor, engines = self._executor, self._executor._engines
         may_slice = not chunksize and executor._max_tasks_per_child is None  # that limit counts chunks
         may_slice = may_slice and len(items) > engines.max_workers
-        captured = engines.capture(self._sliced(func, is_star=is_star)) if may_slice else None
+        captured = engines.capture(self._last_map.sliced(func, is_star=is_star)) if may_slice else None
         workers = engines.workers_expected()
         size = chunksize or -(-len(items) // (4 * workers)) or 1
         sliced_map = None
         if captured is not None and not captured.has_members_in(items):  # each chunk needs its own copy of those
             plain, _, _ = captured.for_arguments((), {})  # which maps can share
-            sliced_map = SlicedMap(plain, executor._sizer_for(plain), engines.of(plain).requeue)
-            if sliced_map.sizer.is_instant(len(items)):
+            sizer = self._last_map.sizer_for(plain, engines.max_workers)
+            sliced_map = SlicedMap(plain, sizer, engines.of(plain).requeue)
+            if sizer.is_instant(len(items)):
                 size = -(-len(items) // workers)
         chunks = [items[start : start + size] for start in range(0, len(items), size)]
         result = self._result_of(len(chunks), _chained, callback, error_callback)
@@ -387,18 +392,9 @@ class Pool(SentAsStub, standard.Pool):
             executor._add(captured, (chunk,), {}, future)
         return result
 
-    def _sliced(self, func: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
-        """Return the same wrapper as for the previous map if possible, which need not be pickled again."""
-        previous, was_star, wrapper = self._last_sliced
-        if func is not previous or is_star != was_star:
-            wrapper = sliced(func, is_star=is_star)
-            self._last_sliced = (func, is_star, wrapper) if type(func) is FunctionType else (None, False, None)
-        return wrapper  # type: ignore[no-any-return]
-
     def _result_of(self, count: int, joined: Any, callback: Any, error_callback: Any) -> AsyncResult:
-        verify = self._executor._settings.refusals.verify
         futures: list[ItemFuture[Any]] = [ItemFuture() for _ in range(count)]
-        return AsyncResult(futures, joined, callback, error_callback, self._calling_back, verify)
+        return AsyncResult(futures, joined, callback, error_callback, self._calling_back, self._refusals)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
         """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
@@ -417,7 +413,7 @@ class Pool(SentAsStub, standard.Pool):
         current = executor._engines.capture_for_items(func if chunksize == 1 else partial(_each, func), [iterable])
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
         results = IMapIterator()
-        results._verify = executor._settings.refusals.verify
+        results._completions.refusals = self._refusals
         feeder = _Feeder(
             lambda item, future: executor._add(current(), (item,), {}, future), items, results, ordered=ordered
         )
@@ -429,11 +425,11 @@ class Pool(SentAsStub, standard.Pool):
     def close(self) -> None:
         """Stop accepting calls."""
         if self._state == standard.RUN:
-            self._state = standard.CLOSE
+            self._state, self._last_map = standard.CLOSE, LastMap()
 
     def terminate(self) -> None:
         """Kill the workers immediately, along with their running calls, and cancel all other calls."""
-        self._state = standard.TERMINATE
+        self._state, self._last_map = standard.TERMINATE, LastMap()
         for feeder in self._feeders:
             feeder.stopped = True
         self._executor.kill_workers()
@@ -448,13 +444,13 @@ class Pool(SentAsStub, standard.Pool):
         for feeder in self._feeders:
             feeder.thread.join()
         self._executor.shutdown()
-        self._executor._settings.refusals.check()
+        self._refusals.check()
 
     def __exit__(self, *exc: object) -> None:
         """Call `terminate`, and then raise as `join` does."""
         self.terminate()
         if not any(exc[:1]):
-            self._executor._settings.refusals.check()
+            self._refusals.check()
 
 
 def _only(results: list[Any]) -> Any:
