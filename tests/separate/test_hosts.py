@@ -17,13 +17,14 @@ class Probe:
 
 def test_a_private_node_is_replaced_by_hosts_that_share_nothing(tmp_path, separate_hosts, request, monkeypatch):
     monkeypatch.setenv("ZMESH_PER_HOST", "/")
+    earlier = set(separate_hosts.pids())  # such as a helper that `multiprocessing` has started for another test
     with zmesh.init("local", num_cpus=2) as context:
         assert bool(context["relay"]) == (request.config.option.separate_hosts == "client")
         assert zmesh.cluster_resources()["CPU"] == 2
         probes = [Probe.remote(), Probe.remote()]
         described = zmesh.get([probe.describe.remote(tmp_path) for probe in probes])
     assert sorted(described) == [(f"host-{i}", separate_hosts.home(i), False) for i in (1, 2)]
-    until(lambda: not separate_hosts.pids())
+    until(lambda: set(separate_hosts.pids()) <= earlier)
 
 
 def test_so_is_that_of_a_subprocess_whose_credentials_stay_on_its_host(tmp_path):
