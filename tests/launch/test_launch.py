@@ -33,6 +33,8 @@ TOOL = {
     "modes.py": "import contextvars, threading\n"
     "state, variable = threading.local(), contextvars.ContextVar('mode', default='plain')\n"
     "def current(_):\n    return getattr(state, 'mode', 'plain'), variable.get()",
+    "deep.py": "TREE = {'a': [{'b': {'c': 0}}], 'wide': {n: {'c': 0} for n in range(200)}}\n"
+    "def leaves(_):\n    return TREE['a'][0]['b']['c'], TREE['wide'][150]['c']",
     "work.py": "from tool import settings\n"
     "def work(x):\n    return x * settings.FACTOR + settings.TABLE['add'][0] + settings.Limits.top\n"
     "def is_open(_):\n    return settings.HANDLE is not None",
@@ -145,6 +147,132 @@ IN_THE_MESH = {  # {name: (the number of calls, the program)}
             print(pool.apply(describe))
         """,
     ),
+    "a deep change to a package": (
+        1,
+        """
+        from tool import deep
+        deep.TREE["a"][0]["b"]["c"], deep.TREE["wide"][150]["c"] = 1, 2
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(deep.leaves, [0]))
+        """,
+    ),
+    "changes between calls": (
+        3,
+        """
+        large = dict.fromkeys(range(300_000), 1)
+        def scaled(x):
+            return rate * x + large[0]
+        with ProcessPoolExecutor(2, mp.get_context("fork")) as executor:
+            for rate in (2, 3, 4):
+                large[0] += 1
+                print(executor.submit(scaled, x=5).result())
+        """,
+    ),
+    "settings after the fork": (
+        1,
+        """
+        import decimal
+        from tool import deep
+        def state():
+            return decimal.getcontext().prec, deep.leaves(0)
+        with mp.get_context("fork").Pool(2) as pool:
+            decimal.getcontext().prec = deep.TREE["wide"][150]["c"] = 5
+            print(pool.apply(state))
+        """,
+    ),
+    "compiled state and patches at the top of the script": (
+        2,
+        """
+        import csv, ctypes, json, sqlite3
+        ctypes.CDLL(None).srand48(7)
+        csv.register_dialect("bars", delimiter="|")
+        json.JSONEncoder.default = lambda _, value: sorted(value)
+        def state():
+            return ctypes.CDLL(None).lrand48(), csv.get_dialect("bars").delimiter, json.dumps({2, 1})
+        if __name__ == "__main__":
+            for method in "forkserver", "spawn":
+                with mp.get_context(method).Pool(2) as pool:
+                    print(pool.apply(state))
+        """,
+    ),
+    "names": (
+        3,
+        """
+        def names():
+            return __name__, mp.current_process().name.partition("-")[0]
+        if __name__ == "__main__":
+            with Pool(2) as pool, ProcessPoolExecutor(2) as executor:
+                print(pool.apply(names), executor.submit(names).result())
+            with mp.get_context("fork").Pool(2) as pool:
+                print(pool.apply(names))
+        """,
+    ),
+    "classes of the script": (
+        11,
+        """
+        import dataclasses, enum
+        @dataclasses.dataclass
+        class Point:
+            x: int
+            def moved(self, *others):
+                return Point(self.x + STEP), [other is others[0] for other in others]
+        class Path:
+            def __init__(self, points):
+                self.points = points
+            def has(self, point):
+                return any(point is own for own in self.points)
+        class Refusal(Exception):
+            pass
+        Kind, STEP = enum.Enum("Kind", "ONE"), 1
+        def refuse(kind):
+            raise Refusal(kind is Kind.ONE, kind)
+        if __name__ == "__main__":
+            STEP = 100
+            with Pool(2) as pool, ProcessPoolExecutor(2) as executor:
+                points = [Point(1), Point(2)]
+                print(pool.map(Point.moved, points), list(pool.imap(Point.moved, iter(points))))
+                print(pool.starmap(Point.moved, [points]), list(executor.map(Point.moved, points)))
+                print(executor.submit(points[0].moved, points, points).result() == (Point(2), [True, True]))
+                print(pool.map(Path(points).has, points))
+                try:
+                    pool.apply(refuse, [Kind.ONE])
+                except Refusal as error:
+                    print(error.args == (True, Kind.ONE))
+        """,
+    ),
+    "chance at the top of the script": (
+        6,
+        """
+        import random
+        random.seed(1)
+        SALT = os.urandom(8)
+        def draw(_):
+            return SALT, random.random()
+        if __name__ == "__main__":
+            with Pool(2, maxtasksperchild=1) as pool:
+                print([len(set(values)) for values in zip(*pool.map(draw, range(6), 1))])
+        """,
+    ),
+    "a script that clears its output": (
+        4,
+        """
+        import glob, shutil
+        print("top", flush=True)
+        shutil.rmtree("out", ignore_errors=True)
+        os.makedirs("out")
+        for old in glob.glob("*.txt"):
+            os.remove(old)
+        BEFORE = glob.glob("*.txt")
+        def write(x):
+            open(f"out/{x}", "w").close(), open(f"{x}.txt", "w").close()
+            return os.listdir("out") and BEFORE
+        if __name__ == "__main__":
+            for items in (0, 1), (2, 3):
+                with Pool(2, maxtasksperchild=1) as pool:
+                    print(pool.map(write, items, 1))
+            print(sorted(os.listdir("out")), sorted(glob.glob("*.txt")))
+        """,
+    ),
     "hashes of strings": (
         1,
         """
@@ -248,7 +376,68 @@ LOCAL = {  # {a part of the reason: the program, which runs with `fork`}
             return rate * x
         with ProcessPoolExecutor(2) as executor:
             for rate in (2, 3):
-                print(executor.submit(scaled, 5).result())
+                print(list(executor.map(scaled, [5])))
+        """,
+    "`items` has changed": """
+        items = ()
+        def count():
+            return len(items)
+        with Pool(2) as pool:
+            items = (1,)
+            print(pool.apply(count))
+        """,
+    "`tree` has changed": """
+        import collections
+        tree = {"a": [{"b": collections.deque([bytearray(1)])}]}
+        def leaf():
+            return tree["a"][0]["b"][0]
+        with Pool(2) as pool:
+            tree["a"][0]["b"][0][0] = 1
+            print(pool.apply(leaf))
+        """,
+    "`tool.deep.TREE`": """
+        from tool import deep
+        deep.TREE["a"][0]["b"]["c"] = 1
+        with Pool(2) as pool:
+            deep.TREE["a"][0]["b"]["c"] = 2
+            print(pool.apply(deep.leaves, [0]))
+        """,
+    "another order": """
+        numbers = set(range(100))
+        numbers -= set(range(100)) - {7, 16}
+        def first():
+            return list(numbers)
+        with Pool(2) as pool:
+            print(pool.apply(first) == list(numbers))
+        """,
+    "JSONEncoder`": """
+        import json
+        json.JSONEncoder.default = lambda _, value: sorted(value)
+        with Pool(2) as pool:
+            print(pool.apply(json.dumps, [{2, 1}]))
+        """,
+    "`time.time`": """
+        import time, unittest.mock
+        def now():
+            return time.time()
+        with unittest.mock.patch("time.time", return_value=5.0), Pool(2) as pool:
+            print(pool.apply(now))
+        """,
+    "`string.digits`": """
+        import string
+        string.digits = "01"
+        def digits():
+            return string.digits
+        with Pool(2) as pool:
+            print(pool.apply(digits))
+        """,
+    "compiled code in ctypes": """
+        import ctypes
+        ctypes.CDLL(None).srand48(7)
+        def draw():
+            return ctypes.CDLL(None).lrand48()
+        with Pool(2) as pool:
+            print(pool.apply(draw))
         """,
     "given a Connection": """
         ours, theirs = mp.Pipe()
@@ -363,6 +552,49 @@ def test_a_pool_that_needs_this_machine_stays_here(run, reason):
     assert reason in line
 
 
+AT_THE_TOP = {  # {a part of the reason: what the top of the script does, and what its calls do}
+    "would repeat open('log')": ("open('log', 'w').close()", "with open('log', 'a') as log: log.write('x')"),
+    "would repeat open('trace')": ("open('trace', 'a').write('x')", "pass"),
+    "would repeat os.system": ("os.system(': > log')", "with open('log', 'a') as log: log.write('x')"),
+    "would write ./log": (
+        "import ctypes; ctypes.CDLL(None).creat(b'log', 0o600)",
+        "with open('log', 'a') as log: log.write('x')",
+    ),
+    "another value of `__main__.NOISE`": ("NOISE = os.urandom(2_000_000)", "return hash(NOISE)"),
+    "create a lock": ("import own", "return own.count()"),
+    "cannot be imported in the mesh": ("assert 'ZMESH_LAUNCH' in os.environ or 'zmesh' not in sys.modules", "pass"),
+}
+
+
+@pytest.mark.parametrize("reason", cases(AT_THE_TOP, ("would repeat open('log')",)))
+def test_a_pool_stays_here_if_importing_the_script_again_would_matter(run, tmp_path, reason):
+    top, call = AT_THE_TOP[reason]
+    (tmp_path / "own.py").write_text("import multiprocessing\nlock = multiprocessing.Lock()\ndef count(): return 1")
+    program = f"""
+        {top}
+        def work(_):
+            {call}
+        if __name__ == "__main__":
+            with Pool(2, maxtasksperchild=1) as pool:
+                print(len(set(pool.map(work, range(4), 1))), os.path.exists("log") and open("log").read())
+        """
+    line = last_line_of(run, program)
+    assert line.startswith("zmesh: 0 calls")
+    assert reason in line
+
+
+@pytest.mark.slow
+def test_a_compiled_package_keeps_a_forked_pool_here_unless_it_is_named(run):
+    program = """
+        import mmh3
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(square, [2]))
+        """
+    pytest.importorskip("mmh3")
+    assert last_line_of(run, program).endswith("set ZMESH_STATELESS=mmh3")
+    assert run(program, ZMESH, "launch", ZMESH_STATELESS="mmh3").stderr == "zmesh: 1 call went to 1 host\n"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["__main__", "noise"])
 def test_spawned_workers_keep_their_own_generators(run, tmp_path, source):
@@ -374,7 +606,7 @@ def test_spawned_workers_keep_their_own_generators(run, tmp_path, source):
                 print(len(set(pool.map(draw, range(3), 1))))
         """
     line = last_line_of(run, (code if source == "__main__" else "from noise import draw") + textwrap.dedent(program))
-    assert "its own random generator" in line
+    assert line == "zmesh: 3 calls went to 1 host"
 
 
 TOP = """
@@ -411,31 +643,31 @@ def draw(_):
     return numpy.random.rand(), random.random() == random.Random(1).random()
 numpy.random.seed(1), random.seed(1)
 """
-UNDER_THE_GUARD = {  # {name: (what the program does there, the call, a part of the last line)}
-    "nothing": ("pass", "of_script, 0", "1 call went"),
-    "the initializer": ("start(2)", "of_script, 0", "1 call went"),
-    "a global": ("LIMIT = 2", "of_script, 0", "another value of `LIMIT`"),
-    "a new global": ("factor = 2", "with_default, 0", "get no `factor`"),
-    "a lambda": ("scale = lambda x: 2 * x", "of_script, 0", "another value of `scale`"),
-    "a view": ("VIEW = types.MappingProxyType({'a': 2})", "of_script, 0", "another value of `VIEW`"),
-    "an array": ("TABLE['a'][0] = 9", "of_script, 0", "another value of `TABLE`"),
-    "a class": ("Config.size = 2", "of_instance, Config()", "another value of `Config`"),
-    "a package": ("settings.Limits.top = 100; settings.HANDLE = 1", "work.work, 1", "1 call went"),
-    "a package again": ("settings.FACTOR = 4", "work.work, 1", "another value of `tool.settings.FACTOR`"),
-    "a module": ("import own; own.VALUE = 2", "own.value, 0", "1 call went"),
+UNDER_THE_GUARD = {  # {name: (what the program does there, the call)}
+    "nothing": ("pass", "of_script, 0"),
+    "the initializer": ("start(2)", "of_script, 0"),
+    "a global": ("LIMIT = 2", "of_script, 0"),
+    "a new global": ("factor = 2", "with_default, 0"),
+    "a lambda": ("scale = lambda x: 2 * x", "of_script, 0"),
+    "a view": ("VIEW = types.MappingProxyType({'a': 2})", "of_script, 0"),
+    "an array": ("TABLE['a'][0] = 9", "of_script, 0"),
+    "a class": ("Config.size = 2", "of_instance, Config()"),
+    "a package": ("settings.Limits.top = 100; settings.HANDLE = 1", "work.work, 1"),
+    "a package again": ("settings.FACTOR = 4", "work.work, 1"),
+    "a container of a package": ("settings.TABLE['add'][0] = 4", "work.work, 1"),
+    "a module": ("import own; own.VALUE = 2", "own.value, 0"),
     "settings": (
         "warnings.simplefilter('error'); decimal.getcontext().prec = 5; numpy.seterr(all='raise')",
         "of_settings, 0",
-        "1 call went",
     ),
-    "seeds": ("numpy.random.seed(2); random.seed(2)", "draw, 0", "1 call went"),
+    "seeds": ("numpy.random.seed(2); random.seed(2)", "draw, 0"),
 }
 
 
 @pytest.mark.parametrize("method", cases(["forkserver", "spawn"], ("forkserver",)))
 @pytest.mark.parametrize("name", cases(UNDER_THE_GUARD, ("a global", "seeds")))
 def test_workers_that_import_the_script_do_not_see_what_the_program_has_done(run, tmp_path, name, method):
-    change, call, outcome = UNDER_THE_GUARD[name]
+    change, call = UNDER_THE_GUARD[name]
     (tmp_path / "own.py").write_text("VALUE = 1\ndef value(_):\n    return VALUE")
     program = f"""
         if __name__ == "__main__":
@@ -443,13 +675,14 @@ def test_workers_that_import_the_script_do_not_see_what_the_program_has_done(run
             with ProcessPoolExecutor(2, mp.get_context("{method}"), start, [5]) as executor:
                 print(executor.submit({call}).result())
         """
-    assert outcome in last_line_of(run, TOP + textwrap.dedent(program))
+    assert last_line_of(run, TOP + textwrap.dedent(program)) == "zmesh: 1 call went to 1 host"
 
 
 LOGGING = {  # {name: (what the top of the script, its main guard, the initializer and a call do)}
     "a level under the guard": ("to('a')", "logging.root.setLevel('DEBUG')", "", ""),
     "the initializer": ("", "to('a', 'WARNING')", "to('b')", ""),
     "a call": ("", "to('a', 'WARNING')", "", "to('b')"),
+    "a record at the top": ("to('a'); log.info('top')", "", "", ""),
     "only the guard": ("", "to('a')", "", ""),
     "only the initializer": ("", "", "to('b')", ""),
     "replaced in the initializer": ("to('a')", "", "to('b', 'DEBUG', force=True)", ""),
@@ -483,18 +716,16 @@ def test_workers_log_to_where_the_originals_do(run, name, method):
                 print(path, sorted(path.read_text().splitlines()))
                 path.unlink()
         """
-    stays = method != "fork" and name in ("replaced under the guard", "added under the guard")
-    assert ("other handlers for the logger" if stays else "4 calls went") in last_line_of(run, program)
+    assert "4 calls went" in last_line_of(run, program)
 
 
 @pytest.mark.slow
 def test_local_workers_keep_their_numbers(run):
     program = """
-        LIMIT = 1
+        open("log", "w").close()
         def number():
-            return LIMIT, mp.current_process()._identity[0] <= 2
+            return mp.current_process()._identity[0] <= 2
         if __name__ == "__main__":
-            LIMIT = 2
             with Pool(2) as pool:
                 print(pool.apply(number))
         """
@@ -721,6 +952,49 @@ def test_dask_leaves_its_threads_unless_they_share_state(run):
     line = last_line_of(run, program)
     assert "1 host; a dask graph stayed local, because its threads share the variable `seen`" in line
     assert line.endswith("`tool.settings.FACTOR`")
+
+
+@pytest.mark.slow
+def test_tasks_see_the_configuration_of_dask(run):
+    program = """
+        import dask
+        def setting():
+            return dask.config.get("own.rate", None), dask.config.get("array.chunk-size")
+        with dask.config.set({"own.rate": 3, "array.chunk-size": "1MiB"}):
+            print(dask.delayed(setting)().compute())
+        print(dask.delayed(setting)().compute())
+        """
+    assert last_line_of(run, program) == "zmesh: 2 calls went to 1 host"
+
+
+@pytest.mark.slow
+def test_a_task_that_modifies_its_argument_has_the_originals_effect_or_raises(run):
+    program = """
+        import dask, dask.array, numpy
+        def increment(chunk):
+            chunk += 1
+            return chunk
+        persisted = dask.array.zeros(4, chunks=2).map_blocks(square).persist()
+        for array in dask.array.from_array(numpy.zeros(4), 2), persisted:
+            print([array.map_blocks(increment).sum().compute() for _ in range(2)], array.compute())
+        """
+    assert "a function modifies its chunk" in last_line_of(run, program)
+    program = """
+        import dask
+        def new():
+            return []
+        def add(items):
+            items.append(1)
+        def count(items, _):
+            return len(items)
+        print(dask.delayed(add)(dask.delayed(new)()).compute())
+        items = dask.delayed(new)()
+        print(dask.delayed(count)(items, dask.delayed(add)(items)).compute())
+        """
+    assert run(program).stdout == "None\n1\n"
+    done = run(program, ZMESH, "launch")
+    assert (done.returncode, done.stdout) == (1, "None\n")
+    assert "modifies a value that others use" in done.stderr
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Gives the workers in the mesh the state that a pool's own workers start with, or finds that it cannot."""
+"""The origin of workers that are forked from the program: those in the mesh get copies of its variables."""
 
 import io
 import logging
@@ -6,21 +6,15 @@ import pickle
 import sys
 import threading
 import types
-from collections.abc import Collection
-from time import monotonic, thread_time
 from typing import Any
 
-from zmesh._base.generators import is_private_generator
 from zmesh._base.pickling import Call
-from zmesh._base.user_modules import is_user_module
-from zmesh._launch import imports, report, spawns
+from zmesh._launch import digests, hidden, imports, report
 from zmesh._launch.routes import Route, StaysLocal, check_paths
-from zmesh._runtime.program import loggers
+from zmesh._runtime.program import library_settings, loggers, warning_filters
 from zmesh._runtime.values import module_state
 
 _MACHINERY = {"cloudpickle", "dill", "joblib", "multiprocess", "pathos", "tqdm"}  # their variables hold pools and locks
-CHEAP_S = 0.002  # if comparing the contents of the script's globals takes longer, a series of single calls skips it
-PAUSE_FACTOR = 10  # for this multiple of that time
 
 
 def _is_bookkeeping(module: str, parts: list[Any]) -> bool:
@@ -47,6 +41,11 @@ def _is_open_for_writing(value: Any) -> bool:
     return is_file and value not in (sys.stdout, sys.stderr) and not value.closed and value.writable()
 
 
+def _is_reordered(value: Any) -> bool:
+    """Return whether a value is a set whose copy has another order."""
+    return type(value) in (set, frozenset) and list(type(value)(list(value))) != list(value)
+
+
 def _set_thread_local(module: str, name: str, attributes: dict[str, Any]) -> Any:
     """In a worker: fill a module's `threading.local` for the thread that runs the calls, and return it."""
     local = vars(sys.modules[module]).get(name) or threading.local()
@@ -64,174 +63,126 @@ def _set_generator(module: str, name: str, state: Any) -> Any:
 class Inherited(dict[str, dict[str, Any]]):
     """By module, the globals to send: all of the program's own modules, and the changed ones of packages.
 
-    Args:
-        generators: See `spawns.global_generators`.
-        settings: Those to send instead of the program's; see `Spawned`.
+    Attributes:
+        settings: The warning filters and the settings of libraries, at the fork.
     """
 
-    def __init__(self, generators: dict[str, Any], settings: tuple[Any, Any] | None) -> None:
-        self.settings = settings
-        if "numpy.random" in generators:
+    def __init__(self) -> None:
+        self.settings = warning_filters.current(), library_settings.current()
+        numpy = getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)
+        if numpy is not None and numpy._bit_generator._seed_seq is None:  # it is seeded
             self["numpy.random"] = {}  # it is imported lazily
-            self._add_generator("numpy.random.mtrand", "_rand", generators["numpy.random"])
-        if "torch" in generators:
-            self._add_generator("torch", "default_generator", generators["torch"])
+            self._add_generator("numpy.random.mtrand", "_rand", numpy.get_state(legacy=False))
+        if (torch := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
+            self._add_generator("torch", "default_generator", torch.get_state().numpy())
 
     def _add_generator(self, module: str, name: str, state: Any) -> None:
         self[module] = {name: Call(_set_generator, module, name, state)}
 
 
 class Fork:
-    """What a pool's workers have inherited, and those in the mesh must be given.
-
-    Workers that are not forked get those of the program's values that they have too. If they have others, they stay.
+    """The program's state when a pool forks its workers. What the calls need of it is copied later, if unchanged.
 
     Args:
-        replaced: The globals of the script that the pool's initializer assigns.
+        start: The `Start` of the workers so far.
 
     Attributes:
-        logging, random_state: See `Start`.
+        context: That for the pool in the mesh.
     """
 
-    def __init__(self, context: Any, replaced: Collection[str]) -> None:
-        is_forked = context.get_start_method() == "fork"
-        if is_forked and (found := report.locks()):
+    def __init__(self, start: Any) -> None:
+        if found := report.locks():
             raise StaysLocal(f"the program has a {type(found[0]).__name__} of multiprocessing, which workers inherit")
-        self._spawned = spawned = None if is_forked else spawns.examine(context)
-        if not is_forked and spawned is None:
-            raise StaysLocal("its workers fail when they import the script")
-        for name, handlers in spawned.handlers.items() if spawned else ():
-            if spawns.log_handlers(name) != handlers:  # workers in the mesh would send their records to the program's
-                raise StaysLocal(f"its workers have other handlers for the logger `{name or 'root'}` than the program")
-        self.logging = spawned.logging if spawned else loggers.state()
-        self._replaced = replaced
-        self._values = {module: imports.globals_of(module) for module in imports.modules()}
-        self._holder = imports.Variables("", {})  # it lets `imports.forget` release them
-        self._holder.values = self._values
-        own = ["__main__", *filter(is_user_module, self._values)]
-        self._own = {module: imports.Variables(module, imports.globals_of(module)) for module in own}
-        self._packages: set[str] = set()  # those that have been examined
+        hidden.check_standard_library()
+        self._start = start._replace(logging=loggers.state())
+        self._own = imports.own_modules()
+        self._digests = digests.of_program()
+        self._holder = imports.Variables("", {})  # it lets `imports.forget` release the values
+        self._values = self._holder.values
+        self._values |= {module: imports.globals_of(module) for module in ("__main__", *imports.modules())}
+        self._variables = Inherited()
+        self._changed = {
+            module: imports.Variables(module, changed)
+            for module in imports.modules()
+            if module.partition(".")[0] not in _MACHINERY
+            and (changed := imports.changed_since_import(module, self._values[module]))
+        }
+        self._examined: set[str] = set()  # globals of the script
         self._obstacles: dict[str, str] = {}  # by module: why calls that need its package stay local
+        self._packages: set[str] = set()  # those whose variables have been added
         self._module_count = -1
-        self._is_forked = is_forked
-        self._examined: set[str] = set()  # the script's globals that are no obstacle
-        self._compared: set[str] = set()  # those whose contents need no comparison until `_due_at`
-        self._due_at = 0.0
-        generators = spawned.generators if spawned else spawns.global_generators()
-        self.variables = Inherited(generators, spawned.settings if spawned else None)
-        self.random_state = generators.get("random")
+        self._has_started = False
+        self.context = types.SimpleNamespace(zmesh_variables=self._variables)
 
-    def check(self, route: Route, *, has_started: bool, is_map: bool) -> None:
-        """Add the variables that the route's calls may need. Raise StaysLocal if workers cannot get their values."""
-        if is_map or monotonic() > self._due_at:
-            self._compared.clear()
-        self._check_script(route.script_names)
+    def start(self, route: Route) -> Any:
+        """Return the `Start` of the workers, which can get no further variables from now on."""
+        self._has_started = True
+        return self._start
+
+    def check(self, route: Route, call: Any) -> None:
+        """Check a call, and add the variables that it may need. Raise StaysLocal if workers cannot get their values."""
+        if route.check(call) or not self._has_started:
+            self._check_script(route.script_names)
         if len(route.modules) == self._module_count:
             return
         self._module_count = len(route.modules)
-        own = self._own.keys() - {"__main__"}
-        needed = self._packages_of((route.modules - {"__main__"}) | (own if own & route.modules else set()))
-        packages = (needed | self._packages_of({*self._own})) - self._packages - _MACHINERY
+        own = {*self._own} - {"__main__"}
+        needed = hidden.packages_of((route.modules - {"__main__"}) | (own if own & route.modules else set()))
+        packages = (needed | hidden.packages_of(self._own)) - self._packages - _MACHINERY
+        hidden.check_compiled(packages)
         self._packages |= packages
-        for module, values in self._values.items():
-            if module in own and not has_started:
-                self.variables[module] = dict(values)
-                if name := next(filter(self._own[module].is_modified, values), ""):
-                    raise StaysLocal(f"`{module}.{name}` has changed since its workers were forked")
-                for name in values:
-                    if reason := self._obstacle_in(module, name):
-                        self._obstacles[module] = reason
-            if module.partition(".")[0] in packages or (module in own and not has_started):
-                self._add(module, self._changed_in(module), has_started=has_started)
+        for module in () if self._has_started else own:
+            self._variables[module] = dict(self._values[module])
+            for name, value in self._values[module].items():
+                self._check_unchanged(module, name, value)
+                if any(map(_is_open_for_writing, imports.contents(value, module))):
+                    self._obstacles[module] = f"its workers share the open file in `{module}.{name}`"
+        for module, changed in self._changed.items():
+            if module.partition(".")[0] in packages:
+                self._add(module, changed)
         for module, reason in self._obstacles.items():
             if module.partition(".")[0] in needed:
                 raise StaysLocal(reason)
 
-    def _changed_in(self, module: str) -> dict[str, Any]:
-        """Return the variables of a module that the original's workers have changed since its import."""
-        values = self._values[module]
-        changed = imports.changed_since_import(module, values)
-        if self._spawned is None:
-            return changed
-        theirs = self._spawned.changed.get(module, {})
-        for name in changed.keys() - theirs.keys():  # the import in the mesh gives what they have
-            self.variables.get(module, {}).pop(name, None)
-        for name, digest in theirs.items():
-            # A package's caches and registries grow as it is used.
-            has_grown = module not in self._own and imports.new_parts(module, name, values.get(name)) is not None
-            if not has_grown and spawns.digest(values.get(name)) != digest:
-                self._obstacles[module] = f"its workers have another value of `{module}.{name}` than the program"
-        return {name: value for name, value in changed.items() if name in theirs}
-
     def _check_script(self, names: set[str]) -> None:
-        """Raise StaysLocal unless the original's workers have the current values of these globals."""
-        script, now = self._own["__main__"], vars(sys.modules["__main__"])
+        """Raise StaysLocal unless copies of these globals are what the original's workers have."""
+        then, now = self._values["__main__"], vars(sys.modules["__main__"])
         for name in names - self._examined:
             if name in ("eval", "exec", "globals"):
                 raise StaysLocal(f"its function uses {name}(), which hides the variables that it needs")
-            if reason := self._obstacle_in("__main__", name) or self._difference_in(name):
-                raise StaysLocal(reason)
+            contents = imports.contents(now.get(name), "__main__")
+            if any(map(_is_open_for_writing, contents)):
+                raise StaysLocal(f"its workers share the open file in `{name}`")
+            if any(map(_is_reordered, contents)):
+                raise StaysLocal(f"a copy of the set in `{name}` would have another order")
         self._examined |= names
         for name in names:
-            if (name in now or name in script.values) and script.is_assigned(name, now.get(name, script)):
+            is_by_identity = callable(now.get(name)) or ("__main__", name) not in self._digests
+            if is_by_identity and now.get(name, self) is not then.get(name, self):
                 raise StaysLocal(f"`{name}` has changed since its workers were forked")
-        started_s = thread_time()
-        for name in names - self._compared:
-            if script.is_modified(name):
-                raise StaysLocal(f"`{name}` has changed since its workers were forked")
-        if (seconds := thread_time() - started_s) > CHEAP_S:
-            self._compared, self._due_at = set(names), monotonic() + PAUSE_FACTOR * seconds
+            self._check_unchanged("__main__", name, now.get(name, NotImplemented))
 
-    def _difference_in(self, name: str) -> str:
-        """Return why a global of the script cannot be sent, or ""."""
-        if self._spawned is None or name in self._replaced:
-            return ""
-        if name not in self._spawned.script:
-            values = self._own["__main__"].values
-            is_missed = name in values and not name.startswith("__")
-            # Without a script, as in a notebook, the original's workers cannot load any function of `__main__`.
-            has_script = "__file__" in values
-            return f"its workers import the script again, and get no `{name}`" if is_missed and has_script else ""
-        if spawns.digest(self._own["__main__"].values.get(name)) == self._spawned.script[name]:
-            return ""
-        return f"its workers import the script again, and get another value of `{name}` than the program has"
+    def _check_unchanged(self, module: str, name: str, value: Any) -> None:
+        if (module, name) in self._digests and digests.digest(value) != self._digests[module, name]:
+            shown = f"{module}.{name}".removeprefix("__main__.")
+            raise StaysLocal(f"`{shown}` has changed since its workers were forked")
 
-    def _obstacle_in(self, module: str, name: str) -> str:
-        """Return why neither a copy nor a new import gives what the original's workers have in a variable, or ""."""
-        contents = self._own[module].contents(name)
-        if self._is_forked and any(map(_is_open_for_writing, contents)):
-            return f"its workers share the open file in `{module}.{name}`"
-        if not self._is_forked and any(map(is_private_generator, contents)):
-            return f"each of its workers creates its own random generator in `{module}.{name}`"
-        return ""
-
-    def _add(self, module: str, changed: dict[str, Any], *, has_started: bool) -> None:
-        for name, value in changed.items():
+    def _add(self, module: str, changed: imports.Variables) -> None:
+        for name, value in changed.values.items():
             parts = imports.new_parts(module, name, value)
             if is_thread_local := type(value) is threading.local:
                 value = dict(vars(value))
             if module in self._own:
-                data = None if has_started else module_state.dumps([value, parts], [])
+                data = None if self._has_started else module_state.dumps([value, parts], [])
                 check_paths(data or b"")
-                is_sent = data is not None
+                is_sent = data is not None and not any(map(_is_reordered, imports.contents(value, module)))
             elif parts is not None and _is_bookkeeping(module, parts):
                 continue
             else:
-                is_sent = not has_started and _can_be_copied([value, parts])
+                is_sent = not (self._has_started or changed.is_modified(name)) and _can_be_copied([value, parts])
             if not is_sent:
                 self._obstacles[module] = f"its workers would lack the program's value of `{module}.{name}`"
                 continue
             sent = Call(_set_thread_local, module, name, value) if is_thread_local else value
-            self.variables.setdefault(module, {})[name] = sent
-            self.variables.setdefault(module.partition(".")[0], {})  # workers then first finish their imports in it
-
-    def _packages_of(self, modules: set[str]) -> set[str]:
-        """Return the top-level packages of these modules, and of what they have imported."""
-        names = set(modules)
-        for module in modules:
-            for value in (self._own[module].values if module in self._own else self._values.get(module, {})).values():
-                if type(value) is types.ModuleType:
-                    names.add(str(vars(value).get("__name__")))
-                elif type(value) is types.FunctionType or issubclass(type(value), type):
-                    names.add(str(value.__module__))
-        return {name.partition(".")[0] for name in names}
+            self._variables.setdefault(module, {})[name] = sent
+            self._variables.setdefault(module.partition(".")[0], {})  # workers then first finish their imports in it

@@ -6,58 +6,102 @@ import os
 import sys
 import threading
 import types
-from collections import ChainMap
+from collections import ChainMap, Counter
 from collections.abc import Iterable, Iterator, MutableMapping
 from typing import Any
 
+import dask
 from dask.core import flatten
 from dask.task_spec import Alias, DataNode, Task, TaskRef
+from dask.tokenize import tokenize
 
 from zmesh._base.plural import plural
 from zmesh._base.user_modules import is_user_module
-from zmesh._launch import imports, report
+from zmesh._launch import hidden, imports, report
 from zmesh._launch.routes import Route, StaysLocal
 from zmesh._parallel.actors import proxy
 from zmesh._runtime.values.code_names import assigned_names, global_names
 from zmesh._runtime.values.module_state import is_immutable
+from zmesh.exceptions import MeshError
 from zmesh.util import dask as mesh_dask
 
 _CLUSTER_OPTIONS = {"memory_limit", "n_workers", "threads_per_worker"}
 _OF_DASK = {"cloudpickle", "dask", "numpy", "xarray"}  # their variables change as graphs are built
+_OF_DATA = ("builtins", "collections", "numpy", "pandas", "scipy", "xarray")  # other objects may fill caches
 _SETTINGS = (str, int, float, types.NoneType, os.PathLike, tuple, list, dict)  # unlike the entries of most caches
 # The names of classes that have no state, for the purpose of a graph.
-_STATELESS = ("Logger", "RootLogger", "_ArrayFunctionDispatcher", "methodcaller", "slice", "ufunc")
+_STATELESS = ("Logger", "RootLogger", "_ArrayFunctionDispatcher", "_BroadcastTrick", "methodcaller", "slice", "ufunc")
 _CODE = (types.FunctionType, types.ModuleType, type)
 _IGNORED_OPTIONS = {"dashboard_address", "name", "processes", "silence_logs"}
 
 
+class ArgumentModified(MeshError):
+    """A task has changed a value that dask's threads would share with other tasks, or with the program."""
+
+
 def compute(original: Any, is_threaded: bool, dsk: Any, keys: Any, **options: Any) -> Any:
     """Compute a graph in the mesh, or else with the scheduler that dask has chosen."""
-    route = Route("a dask graph")
+    route, wanted = Route("a dask graph"), list(flatten([keys]))
+    config = dask.config.config if is_threaded else {}  # its processes have the default
     with route.deciding():
         route.check_process()
-        graph, _ = mesh_dask._graphs_of(dsk, list(flatten([keys])))
-        route.check(graph)
+        graph, _ = mesh_dask._graphs_of(dsk, wanted)
+        route.check((graph, config))
         packages = {module.partition(".")[0] for module in route.modules}
-        if "xarray" in packages and any(map(is_user_module, route.modules)):
+        has_own_code = any(map(imports.is_own, route.modules))
+        if "xarray" in packages and has_own_code:
             packages.add("xarray.core.options")  # its own tasks get their options when the graph is built
         _check_settings(packages - _OF_DASK)
+        hidden.check_compiled(packages | hidden.packages_of(filter(imports.is_own, route.modules - {"__main__"})))
         if is_threaded:
             _check_isolation(list(route.definitions))
             _check_context()
-            _check_delayed(graph.values(), graph)
-    if route.reason or options.get("pool"):
-        token = report.is_local.set(True)  # the scheduler may create a pool
+            _check_delayed(_delayed_calls(graph.values(), graph))
+        if not options.get("pool"):
+            uses = Counter([*wanted, *(key for node in graph.values() for key in node.dependencies)])
+            watched = {key for key, count in uses.items() if count > 1 or not isinstance(key, str)}
+            run = functools.partial(_run, config, watched if is_threaded and has_own_code else None)
+            run_in_mesh = functools.partial(mesh_dask.get, dsk, keys, zmesh_run=route.guarded(run))
+    if not (route.reason or options.get("pool")):
+        report.calls[0] += len(graph)
         try:
-            return original(dsk, keys, **options)
-        finally:
-            report.is_local.reset(token)
-    report.calls[0] += len(graph)
-    return mesh_dask.get(dsk, keys, zmesh_hosts=proxy.used_hosts)
+            return run_in_mesh(zmesh_hosts=proxy.used_hosts)
+        except ArgumentModified:
+            # Unlike functions of chunks, delayed calls may have effects that must not be repeated.
+            if any(_delayed_calls([node for key, node in graph.items() if isinstance(key, str)], graph)):
+                raise
+            report.calls[0] -= len(graph)
+            report.note_local(route.name, "a function modifies its chunk")
+    token = report.is_local.set(True)  # the scheduler may create a pool
+    try:
+        return original(dsk, keys, **options)
+    finally:
+        report.is_local.reset(token)
+
+
+def _run(config: dict[str, Any], watched: set[Any] | None, node: Any, inputs: dict[Any, Any]) -> Any:
+    """In a worker: run a task. Unless `watched` is None, it must not modify those inputs, or the data in the graph."""
+    shared = [] if watched is None else [*(inputs[key] for key in inputs.keys() & watched), *_data_in(node)]
+    shared = [value for value in shared if type(value).__module__.partition(".")[0] in _OF_DATA]
+    before = tokenize(*shared)
+    with dask.config.set(dask.config.merge(dask.config.config, config)):
+        result = node(inputs)
+    if tokenize(*shared) != before:
+        raise ArgumentModified(f"{node.key} modifies a value that others use: copy it, or pass scheduler='threads'")
+    return result
+
+
+def _data_in(node: Any) -> Iterator[Any]:
+    if isinstance(node, DataNode):
+        yield node.value
+    elif isinstance(node, Task):
+        for part in node.args[0].values() if node.has_subgraph() else (*node.args, *node.kwargs.values()):
+            yield from _data_in(part)
 
 
 def _check_settings(packages: set[str]) -> None:
     """Raise StaysLocal if the program has put data into these packages or modules, which tasks would import again."""
+    hidden.check_standard_library()
     for module in imports.modules():
         if packages & {module, module.partition(".")[0]} or is_user_module(module):
             for name, value in imports.changed_since_import(module, imports.globals_of(module)).items():
@@ -108,19 +152,25 @@ def _check_context() -> None:
         raise StaysLocal("its threads inherit NumPy's error handling")
 
 
-def _check_delayed(nodes: Iterable[Any], graph: MutableMapping[Any, Any]) -> None:
-    """Raise StaysLocal if a delayed call could modify an object of the program. The keys of chunks are tuples."""
+def _delayed_calls(nodes: Iterable[Any], graph: MutableMapping[Any, Any]) -> Iterator[list[Any]]:
+    """Yield the function and the constant arguments of each delayed call. The keys of chunks are tuples."""
     for task in nodes:
         if not isinstance(task, Task):
             continue
         if task.has_subgraph():
-            _check_delayed(task.args[0].values(), ChainMap(task.args[0], graph))
+            yield from _delayed_calls(task.args[0].values(), ChainMap(task.args[0], graph))
             continue
         is_of_dask = type(task.func) is types.FunctionType and task.func.__module__.partition(".")[0] in _OF_DASK
         if isinstance(task.key, str) and not is_of_dask:
-            for value in (task.func, *_constants_in(task, graph)):
-                if not _is_stateless(value):
-                    raise StaysLocal(f"its threads share a `{type(value).__name__}` with the program")
+            yield [task.func, *_constants_in(task, graph)]
+
+
+def _check_delayed(calls: Iterable[list[Any]]) -> None:
+    """Raise StaysLocal if a delayed call could modify an object of the program."""
+    for values in calls:
+        for value in values:
+            if not _is_stateless(value):
+                raise StaysLocal(f"its threads share a `{type(value).__name__}` with the program")
 
 
 def _constants_in(task: Any, graph: MutableMapping[Any, Any]) -> Iterator[Any]:
@@ -144,6 +194,7 @@ def cluster_for(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         if args or options.keys() - _CLUSTER_OPTIONS - _IGNORED_OPTIONS or options.get("processes") is False:
             raise StaysLocal("it has options for this machine")
         _check_settings(set())  # its spawned workers would run the script again
+        hidden.check_compiled(hidden.packages_of(imports.own_modules()))
         report.clusters.append("a Dask cluster could not start in the mesh")
         cluster = mesh_dask.Cluster(**{name: options[name] for name in options.keys() & _CLUSTER_OPTIONS})
         hosts = {worker.node for worker in cluster.workers.values()} or {cluster.scheduler.node}

@@ -16,6 +16,10 @@ def watch() -> None:
     """Follow the imports from now on, and print the summary at exit."""
     for module in _PATCHES.keys() & sys.modules.keys():
         _PATCHES[module](sys.modules[module])
+    for module in list(sys.modules):
+        if module.partition(".")[0] in sys.stdlib_module_names:
+            imports.note_import(module, has_begun=True)
+            imports.note_import(module, has_begun=False)
     ModuleSpec.__setattr__ = _set_attribute  # type: ignore[assignment,method-assign]
     atexit.register(imports.forget)
     atexit.register(report.print_line, report.is_command())

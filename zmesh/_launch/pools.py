@@ -4,6 +4,7 @@
 """
 
 import os
+import pickle
 import signal
 import sys
 import types
@@ -14,10 +15,11 @@ from typing import Any
 from zmesh._launch import interrupts, report, worker_start
 from zmesh._launch.forks import Fork
 from zmesh._launch.routes import Route, StaysLocal
+from zmesh._launch.spawns import Spawn
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.managers import QueueProxy
 from zmesh._parallel.pool import Pool
-from zmesh._runtime.values.code_names import assigned_names
+from zmesh._runtime.values.importability import is_bound
 from zmesh.exceptions import SerializationError
 
 SAMPLE = 100  # the number of a map's items that are checked
@@ -54,6 +56,7 @@ class _ProcessRoute(Route):
         super().__init__(f"a {cls.__name__}")
         self._cls, self._base = cls, base
         self._mesh: Any = None
+        self._captured: dict[Any, Any] = {}  # see `_function`
 
     def _prepare(self, size: int | None, context: Any, initializer: Any, initargs: Any) -> None:
         """Raise StaysLocal if what is known when the workers are forked rules out the mesh."""
@@ -77,25 +80,40 @@ class _ProcessRoute(Route):
         self._gets_interrupts = handler is not signal.SIG_IGN
         if handler is signal.default_int_handler or context.get_start_method() != "fork":
             handler = None
-        self.check((initializer, tuple(initargs), handler))
+        self._initial = initializer, tuple(initargs)
+        self.check((self._initial, handler))
         if QueueProxy in self.definitions:  # it may serve the queue for ever, and the pool get no call at all
             raise StaysLocal("its initializer has a queue")
-        is_of_script = type(initializer) is types.FunctionType and initializer.__module__ == "__main__"
-        self._fork = Fork(context, assigned_names(initializer.__code__) if is_of_script else ())
+        name = context.get_context().Process.__name__
+        name = name.replace("Process", "PoolWorker") if isinstance(self, PoolRoute) else name
         start = worker_start.Start(
-            os.cpu_count(), report.mesh_cpus(), handler, self._fork.random_state, self._fork.logging
+            os.cpu_count(), report.mesh_cpus(), type(context).__module__.partition(".")[0], name, handler
         )
-        self._initial = worker_start.initialize, (start, initializer, tuple(initargs))
+        self._origin = Fork(start) if context.get_start_method() == "fork" else Spawn(context, start)
 
-    def _check_call(self, call: Any, *, is_map: bool = False) -> None:
+    def _check_call(self, function: Any, arguments: Any, *, is_map: bool = False) -> None:
         if self._mesh is None:
             self.check_process()
-        self.check(call)
-        self._fork.check(self, has_started=self._mesh is not None, is_map=is_map)
+            arguments = arguments, self._initial
+        is_captured = not is_map and type(function) is types.FunctionType and function in self._captured
+        self._origin.check(self, arguments if is_captured else (function, arguments))
 
-    def _context(self) -> Any:
-        """Return the context for the pool in the mesh."""
-        return types.SimpleNamespace(zmesh_variables=self._fork.variables)
+    def _mesh_arguments(self) -> tuple[Any, Any, Any]:
+        """Return the context, the initializer and its arguments for the pool in the mesh."""
+        start, initial = self._origin.start(self), self._initial
+        try:
+            sent = pickle.dumps(initial) if start.script else initial  # it is loaded after the script
+        except Exception as error:
+            raise StaysLocal(f"its initializer cannot travel ({error})") from None
+        return self._origin.context, start.initialize, (sent,)
+
+    def _function(self, executor: Executor, function: Any) -> Any:
+        """Return what to send for one call. A function keeps the globals of its first, which have been checked."""
+        if type(function) is not types.FunctionType or not is_bound(function):
+            return self.guarded(function)
+        if function not in self._captured:
+            self._captured[function] = executor._engines.capture(self.guarded(function))
+        return self._captured[function]
 
 
 class PoolRoute(_ProcessRoute):
@@ -132,21 +150,25 @@ class PoolRoute(_ProcessRoute):
             return original(*args, **kwargs)
         if name != "apply_async":
             return self._map(name, original, *args, **kwargs)
-        if not self._uses_mesh((args[:3], [kwargs.get(key) for key in ("func", "args", "kwds")])):
-            return original(*args, **kwargs)
+        return self._apply(original, *args, **kwargs)
+
+    def _apply(self, original: Any, /, func: Any, args: Any = (), kwds: Any = None, *rest: Any, **options: Any) -> Any:
+        args, kwds = tuple(args), dict(kwds or {})
+        if not self._uses_mesh(func, (args, kwds)):
+            return original(func, args, kwds, *rest, **options)
         report.calls[0] += 1
-        return self._mesh.apply_async(*args, **kwargs)
+        return self._mesh.apply_async(self._function(self._mesh._executor, func), args, kwds, *rest, **options)
 
     def _map(self, name: str, original: Any, /, func: Any, iterable: Any, *args: Any, **kwargs: Any) -> Any:
         is_lazy = name.startswith("imap") and type(iterable) not in _SEQUENCES
         items = iterable if name.startswith("imap") else list(iterable)
-        if not self._uses_mesh((func, () if is_lazy else items[:SAMPLE]), is_map=True):
+        if not self._uses_mesh(func, () if is_lazy else items[:SAMPLE], is_map=True):
             return original(func, items, *args, **kwargs)
         if is_lazy:
             items = self._checked(items)
         else:
             report.calls[0] += len(items)
-        return getattr(self._mesh, name)(func, items, *args, **kwargs)
+        return getattr(self._mesh, name)(self.guarded(func), items, *args, **kwargs)
 
     def _checked(self, items: Iterable[Any]) -> Iterator[Any]:
         """Count and check the items of an `imap` as they are read, when it is too late to stay local."""
@@ -161,11 +183,12 @@ class PoolRoute(_ProcessRoute):
             report.calls[0] += 1
             yield item
 
-    def _uses_mesh(self, call: Any, *, is_map: bool = False) -> bool:
+    def _uses_mesh(self, function: Any, arguments: Any, *, is_map: bool = False) -> bool:
         with self.deciding():
-            self._check_call(call, is_map=is_map)
+            self._check_call(function, arguments, is_map=is_map)
             if self._mesh is None:
-                self._mesh = Pool(self._size, *self._initial, self._tasks_max, self._context())
+                context, initializer, initargs = self._mesh_arguments()
+                self._mesh = Pool(self._size, initializer, initargs, self._tasks_max, context)
                 if self._gets_interrupts:
                     interrupts.forward_to(self._mesh._executor)
         return not self.reason
@@ -194,37 +217,37 @@ class ExecutorRoute(_ProcessRoute):
                 return getattr(self._mesh, name)(*args, **kwargs) if self._mesh else None
             finally:
                 original(*args, **kwargs)
-        if not (args and self._uses_mesh(executor, (args, kwargs))):
+        if not (args and self._uses_mesh(executor, args[0], (args[1:], kwargs))):
             return original(*args, **kwargs)
         is_chunk = getattr(args[0], "func", None) is sys.modules[self._base.__module__]._process_chunk
         report.calls[0] += len(args[1]) if is_chunk else 1
-        return self._mesh.submit(*args, **kwargs)
+        return self._mesh.submit(self._function(self._mesh, args[0]), *args[1:], **kwargs)
 
     def _map(self, executor: Any, original: Any, /, fn: Any, *iterables: Any, **options: Any) -> Any:
         """The original calls `submit` for each item, which compares the function's globals each time."""
         has_own_submit = getattr(executor.submit, "__func__", None) is not self._base.submit
         count = min(map(len, iterables), default=0) if _SEQUENCES.issuperset(map(type, iterables)) else 0
-        if has_own_submit or not count or not self._uses_mesh(executor, (fn, iterables), is_map=True):
+        if has_own_submit or not count or not self._uses_mesh(executor, fn, iterables, is_map=True):
             return original(fn, *iterables, **options)
         report.calls[0] += count
-        return self._mesh.map(fn, *iterables, **options)
+        return self._mesh.map(self.guarded(fn), *iterables, **options)
 
-    def _uses_mesh(self, executor: Any, call: Any, *, is_map: bool = False) -> bool:
+    def _uses_mesh(self, executor: Any, function: Any, arguments: Any, *, is_map: bool = False) -> bool:
         if self.reason or executor._shutdown_thread:
             return False
         with self.deciding():
             if self._mesh is None:
-                self._start(executor, call)
+                self._start(executor, function, arguments)
             else:
-                self._check_call(call, is_map=is_map)
+                self._check_call(function, arguments, is_map=is_map)
         if self.reason:
             executor._max_workers = self._local_size
         return not self.reason
 
-    def _start(self, executor: Any, call: Any) -> None:
+    def _start(self, executor: Any, function: Any, arguments: Any) -> None:
         initializer, initargs = executor._initializer, executor._initargs
         self._prepare(self._size, executor._mp_context, initializer, initargs)
-        self._check_call(call)
+        self._check_call(function, arguments)
         if executor._mp_context.get_start_method() == "fork":  # a later call may need what the program holds now
             self._local_size = min(self._local_size, _local_cpus())
             size, executor._max_workers = executor._max_workers, self._local_size
@@ -233,7 +256,7 @@ class ExecutorRoute(_ProcessRoute):
             executor._start_executor_manager_thread()
             executor._max_workers = size
         tasks_max = executor._max_tasks_per_child
-        self._mesh = Executor(self._size, self._context(), *self._initial, max_tasks_per_child=tasks_max)
+        self._mesh = Executor(self._size, *self._mesh_arguments(), max_tasks_per_child=tasks_max)
         if self._gets_interrupts:
             interrupts.forward_to(self._mesh)
 
@@ -285,6 +308,7 @@ class JoblibRoute(Route):
         if self.reason:
             return original(batch, callback)
         report.calls[0] += len(batch)
+        batch.items = [(self.guarded(function), args, kwargs) for function, args, kwargs in batch.items]
         self._futures.add(future := self._mesh.submit(batch))
         if callback is not None:
             future.add_done_callback(callback)

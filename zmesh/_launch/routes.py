@@ -1,6 +1,7 @@
 """Decides whether calls would do in the mesh what they do on this machine. In doubt, they stay here."""
 
 import contextlib
+import functools
 import os
 import pathlib
 import re
@@ -15,7 +16,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._api import internal
 from zmesh._base.user_modules import is_user_module
-from zmesh._launch import imports, report
+from zmesh._launch import imports, report, worker_start
 from zmesh._options.limits import PER_HOST_VARIABLE
 from zmesh._runtime.host import gpus, rundir
 from zmesh._runtime.share import fence
@@ -62,6 +63,7 @@ class _Probe(by_value._Pickler):
     """Pickles a call without sending it, and tells its route what the call refers to."""
 
     route: "Route"
+    uses_script = False
 
     def reducer_override(self, value: Any) -> Any:
         cls = type(value)
@@ -69,6 +71,7 @@ class _Probe(by_value._Pickler):
             self.route.modules.add(value.__name__)
         elif cls is types.FunctionType or issubclass(cls, type):
             is_new = value not in self.route.definitions
+            self.uses_script |= value.__module__ == "__main__"
             self.route.definitions.add(value)
             self.route.modules.add(str(value.__module__))
             if cls is types.FunctionType and value.__globals__.get("__name__") == "__main__":
@@ -111,6 +114,7 @@ class Route:
         self.definitions: weakref.WeakSet[Any] = weakref.WeakSet()
         self.modules: set[str] = set()
         self.script_names: set[str] = set()
+        self._is_guarded: bool | None = None
 
     @contextlib.contextmanager
     def deciding(self) -> Iterator[None]:
@@ -131,8 +135,14 @@ class Route:
         if mappings := _system.shared_mappings():
             raise StaysLocal(f"the program has shared memory ({mappings[0]})")
 
-    def check(self, value: Any) -> None:
-        """Raise StaysLocal unless a function or its arguments can travel."""
+    def guarded(self, function: Any) -> Any:
+        """Return a callable that raises instead of returning the name of a temporary file on another host."""
+        if self._is_guarded is None:
+            self._is_guarded = _differs_on_hosts("/tmp")
+        return functools.partial(worker_start.call, internal.node_info().id, function) if self._is_guarded else function
+
+    def check(self, value: Any) -> bool:
+        """Raise StaysLocal unless a function or its arguments can travel. Return whether they use the script."""
         by_value._register_by_value_modules()
         file = types.SimpleNamespace(write=check_paths)
         probe = by_value._with_cloudpickle(_Probe)(file, lambda _: None, None, CapturedGlobals())
@@ -154,3 +164,4 @@ class Route:
                 raise StaysLocal(
                     f"its calls use tempfile: if their files may stay on the hosts, set {PER_HOST_VARIABLE}=/tmp"
                 )
+        return bool(probe.uses_script)

@@ -1,158 +1,170 @@
-"""Finds out what a pool's workers have if they are not forked from the program, by asking two such processes.
+"""The origin of workers that are not forked from the program: they import the script, and so do those in the mesh.
 
-They run the script again, without its `if __name__ == "__main__":`. Workers in the mesh must not do that: the script
-may depend on its machine, and under `forkserver` it runs only once for all workers, so it may well clear their output.
+That gives the same state unless the import depends on its host, its time or on chance. So two of the pool's own
+processes report their globals, and a worker in the mesh checks those on which they agree; see script.py.
 """
 
 import contextlib
-import hashlib
 import itertools
 import logging
+import multiprocessing
+import os
+import pathlib
 import pickle
 import random
 import sys
+import traceback
 import types
-from typing import Any, NamedTuple
+from typing import Any
 
-from zmesh._launch import imports
-from zmesh._runtime.program import library_settings, loggers, warning_filters
+from zmesh._api import internal
+from zmesh._launch import digests, imports, report, script
+from zmesh._launch.digests import Name
+from zmesh._launch.routes import Route, StaysLocal, check_paths
+from zmesh._parallel.executor import Executor
+from zmesh._runtime.program import loggers
+from zmesh._runtime.values.importability import is_bound
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-_SCRIPT = ("__main__", "__mp_main__")
-# Calls can take these to the mesh, although the standard pickler rejects them.
-_VIEWS: tuple[type[Any], ...] = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
-
-
-class Spawned(NamedTuple):
-    """The state of a new worker.
-
-    Attributes:
-        script: The `digest` of each global of the script.
-        changed: By module, that of each variable which has changed since the import.
-        settings: Its warning filters, and the settings of libraries.
-        logging: Its `loggers.state`.
-        handlers: Its `log_handlers`.
-        generators: By module, the state of the global random generator, if all workers start with the same.
-    """
-
-    script: dict[str, bytes]
-    changed: dict[str, dict[str, bytes]]
-    settings: tuple[Any, Any]
-    logging: dict[str, Any]
-    handlers: dict[str, list[Any]]
-    generators: dict[str, Any]
+COPY_BYTES_MAX = 1 << 20
+FILES_MAX = 10_000  # that are watched while the script is imported
+_trials: dict[str, list[Name] | str] = {}  # by start method: the result of `script.trial`, or why it has failed
 
 
-def examine(context: Any) -> Spawned | None:
-    """Return the state with which the workers of a context start, or None if they fail."""
+class Spawn:
+    """Like `Fork`, for `spawn` and `forkserver`."""
+
+    def __init__(self, context: Any, start: Any) -> None:
+        method = context.get_start_method()
+        files = {} if method in _trials else _project_files()
+        self._script, logs = _examine(context)
+        self._start = start._replace(logging=logs)
+        if self._script is not None and method not in _trials:
+            _trials[method] = _try(self._start._replace(script=self._script), files)
+        if isinstance(outcome := _trials.get(method, []), str):
+            raise StaysLocal(outcome)
+        self._differing = outcome
+        # A pool in the mesh passes nothing on to spawned workers. Without a script, definitions travel by value.
+        self.context = types.SimpleNamespace(get_start_method=lambda **_: "spawn", zmesh_has_script=bool(self._script))
+
+    def start(self, route: Route) -> Any:
+        """Return the `Start` of the workers. Of the script's globals, only those that the calls use are sent."""
+        if self._script is None:
+            return self._start
+        copies = {name: data for name, data in self._script.copies.items() if _is_used(name, route)}
+        self._script = self._script._replace(copies=copies)
+        return self._start._replace(script=self._script)
+
+    def check(self, route: Route, call: Any) -> None:
+        """Check a call, and raise StaysLocal if it would get other values in the mesh."""
+        route.check(call)
+        if self._start.package == "multiprocess":  # it sends these too, and they use the worker's globals
+            for definition in route.definitions:
+                if definition.__module__ == "__main__" and not is_bound(definition):
+                    raise StaysLocal(f"`{definition.__qualname__}` cannot be found by its name")
+        for name in self._differing:
+            if self._script and _is_used(name, route) and name not in self._script.copies:
+                raise StaysLocal(f"each import of the script gives another value of `{'.'.join(name)}`")
+
+
+def _is_used(name: Name, route: Route) -> bool:
+    return name[0] != "__main__" or name[1] in route.script_names
+
+
+def _examine(context: Any) -> tuple[script.Script | None, dict[str, Any]]:
+    """Return what the workers of a context import, if anything, and the levels of their loggers."""
     with contextlib.ExitStack() as cleanup:
         # The numbers of the program's own processes must not change, since it may choose a seed or a device by them.
         numbering = vars(sys.modules[type(context).__module__].process)
         counter, numbering["_process_counter"] = numbering["_process_counter"], itertools.count(1)
         cleanup.callback(numbering.update, _process_counter=counter)
         readers = []
-        for is_first in True, False:
+        for _ in range(2):
             reader, writer = context.Pipe(duplex=False)
             readers.append(cleanup.enter_context(reader))
             with writer:
-                process = context.Process(target=_describe, args=[writer, is_first], daemon=True)
+                process = context.Process(target=_describe, args=[writer], daemon=True)
                 process.start()
             cleanup.callback(process.join)
             cleanup.callback(process.kill)  # threads of the script would delay its exit
         try:
-            first, second = (Spawned(*pickle.loads(reader.recv_bytes())) for reader in readers)
+            (first, logs, log_files, has_locks), (second, *_) = (reader.recv() for reader in readers)
         except EOFError:
-            return None
-    other = second.generators
-    seeded = {name: state for name, state in first.generators.items() if digest(state) == digest(other.get(name))}
-    return first._replace(generators=seeded)
+            raise StaysLocal("its workers fail when they import the script") from None
+    if has_locks:
+        raise StaysLocal("its workers create a lock of multiprocessing when they import the script")
+    check_paths(pickle.dumps(log_files))
+    if first is None:
+        return None, logs
+    agreed = dict(first.digests.items() & second.digests.items())
+    random_state = first.random_state if first.random_state == second.random_state else None
+    is_preloaded = context.get_start_method() == "forkserver"
+    return first._replace(digests=agreed, random_state=random_state, is_preloaded=is_preloaded), logs
 
 
-def _describe(writer: Any, is_first: bool) -> None:
-    """In a new process: send its state. Of the second, only the generators are needed."""
-    settings, generators = (warning_filters.current(), library_settings.current()), global_generators()
-    variables = {"__main__": imports.globals_of("__main__")}
-    if is_first:
-        variables |= {name: imports.changed_since_import(name, imports.globals_of(name)) for name in imports.modules()}
-    digests = {
-        module: {name: digest(value) for name, value in values.items() if is_first and str(name)[:2] != "__"}
-        for module, values in variables.items()
-    }
-    script = digests.pop("__main__")
-    generators["random"] = random.getstate()
-    state = loggers.state()
-    handlers = {_in_program(name): log_handlers(name) for name, (*_, own) in state["loggers"].items() if own}
-    state["loggers"] = {_in_program(name): values for name, values in state["loggers"].items()}
-    writer.send_bytes(pickle.dumps((script, digests, settings, state, handlers, generators)))
+def _describe(writer: Any) -> None:
+    """In one of the pool's own processes: send what `_examine` needs."""
+    state, main, described = loggers.state(), imports.globals_of("__main__"), None
+    levels = {name: [level, propagate, None] for name, (level, propagate, _) in state["loggers"].items()}
+    handlers = [handler for name in levels for handler in logging.getLogger(name).handlers]
+    log_files = [handler.baseFilename for handler in handlers if isinstance(handler, logging.FileHandler)]
+    if main["__name__"] == script.NAME:
+        attributes = {name: main[name] for name in ("__file__", "__package__", "__spec__")}
+        source, random_state = pathlib.Path(main["__file__"]).read_bytes(), random.getstate()
+        known = digests.of_program()
+        copies = {name: data for name in known if (data := _copy_of(vars(sys.modules[name[0]])[name[1]]))}
+        described = script.Script(source, attributes, known, copies, log_files, random_state, is_preloaded=False)
+    writer.send((described, state | {"loggers": levels}, log_files, bool(report.locks())))
 
 
-def _in_program(logger: str) -> str:
-    """Return the program's name for a worker's logger, which may be named after the script."""
-    return logger.replace("__mp_main__", "__main__")
+def _copy_of(value: Any) -> bytes:
+    """Return the pickle of a small value that is no definition, or b""."""
+    data = bytearray()
 
+    def write(piece: Any) -> None:
+        if len(data) + memoryview(piece).nbytes > COPY_BYTES_MAX:
+            raise OverflowError
+        data.extend(piece)
 
-def log_handlers(name: str) -> list[Any]:
-    """Describe the handlers that get the records of a logger: its own, and those of its ancestors."""
-    descriptions = []
-    logger: logging.Logger | None = logging.getLogger(name)
-    while logger is not None:
-        for handler in logger.handlers:
-            if type(handler) is not logging.NullHandler:
-                place, layout = getattr(handler, "baseFilename", ""), getattr(handler.formatter, "_fmt", "")
-                descriptions.append((type(handler).__qualname__, place, handler.level, layout))
-        logger = logger.parent if logger.propagate else None
-    return descriptions
-
-
-def global_generators() -> dict[str, Any]:
-    """Return the states of those global generators that a fork passes on, by module. NumPy's must be seeded."""
-    states = {}
-    numpy = getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)
-    if numpy is not None and numpy._bit_generator._seed_seq is None:
-        states["numpy.random"] = numpy.get_state(legacy=False)
-    if (torch := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
-        states["torch"] = torch.get_state().numpy()
-    return states
-
-
-def digest(value: Any) -> bytes:
-    """Return bytes that are the same for equal values in the program and in a worker. Otherwise, return the type."""
-    hasher = hashlib.sha256()
+    if isinstance(value, type | types.FunctionType) or getattr(value, "_mmap", None) is not None:
+        return b""
     try:
-        _Describer(types.SimpleNamespace(write=hasher.update), pickle.HIGHEST_PROTOCOL).dump(value)
+        pickle.Pickler(types.SimpleNamespace(write=write), pickle.HIGHEST_PROTOCOL).dump(value)
     except Exception:  # pickling runs the program's code
-        return type(value).__qualname__.encode()
-    return hasher.digest()
+        return b""
+    return bytes(data)
 
 
-class _Describer(pickle.Pickler):
-    """Writes a pickle that is never loaded, and in which the script has no name."""
-
-    def reducer_override(self, value: Any) -> Any:
-        cls = type(value)
-        is_definition = issubclass(cls, type | types.FunctionType)
-        is_by_value = is_definition and (value.__module__ in _SCRIPT or "<" in value.__qualname__)
-        if is_by_value and cls is types.FunctionType:
-            cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
-            state = value.__code__, value.__defaults__, value.__kwdefaults__, cells, vars(value)
-            return str, (value.__qualname__,), state
-        if cls is types.CodeType:  # not its file, whose path may be spelled differently
-            return str, (value.co_code,), (value.co_firstlineno, value.co_names, value.co_consts)
-        if cls in _VIEWS:
-            return str, (cls.__name__,), [list(value.items() if cls is types.MappingProxyType else value)]
-        if is_by_value:
-            attributes = {name: part for name, part in vars(value).items() if _is_data(name, part)}
-            return str, (value.__qualname__,), attributes
-        if cls is types.ModuleType or issubclass(cls, logging.Logger):  # the latter is often named after the script
-            return str, (cls.__name__,)
-        if hasattr(cls, "__get__") and getattr(value, "__module__", None) in _SCRIPT and hasattr(value, "__wrapped__"):
-            return str, (cls.__name__,), [value.__wrapped__]
-        if issubclass(cls, getattr(sys.modules.get("numpy"), "memmap", ())):
-            return str, (str(value.filename),), value.shape
-        if issubclass(cls, getattr(sys.modules.get("torch"), "Tensor", ())):  # its own pickle holds its address
-            return str, (str(value.dtype),), [value.detach().cpu().double().numpy()]
-        return NotImplemented
+def _try(start: Any, files: dict[str, tuple[int, int]]) -> list[Name] | str:
+    """Import the script in the mesh, on another host if there is one. `files` shows whether compiled code writes."""
+    own = internal.node_info().id
+    node = max(internal.node_cpus().items(), key=lambda item: (item[1] > 0, item[0] != own), default=[own])[0]
+    options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}
+    executor = Executor(1, multiprocessing.get_context("spawn"), options=options)
+    try:
+        differing: list[Name] = executor.submit(start.try_script).result()
+    except (Exception, SystemExit) as error:
+        return f"the script cannot be imported in the mesh ({' '.join(traceback.format_exception_only(error)).strip()})"
+    finally:
+        executor.kill_workers()
+    for path, (time, size) in _project_files().items():
+        if path in files and time != files[path][0] and size <= files[path][1]:  # others may be appending to logs
+            return f"the script cannot be imported in the mesh (each worker would write {path} again)"
+    return differing
 
 
-def _is_data(name: str, value: Any) -> bool:
-    """Return whether an attribute of a class is neither a method nor one of the caches of Python, such as of enums."""
-    return not (name.startswith("_") and name.endswith(("_", "_impl"))) and not hasattr(type(value), "__get__")
+def _project_files() -> dict[str, tuple[int, int]]:
+    """Return the modification times and sizes of the visible files in the working directory, nearest first."""
+    files: dict[str, tuple[int, int]] = {}
+    directories = [os.curdir]
+    for directory in directories:
+        with contextlib.suppress(OSError), os.scandir(directory) as entries:
+            for entry in itertools.islice(entries, max(0, FILES_MAX - len(files) - len(directories))):
+                if entry.name.startswith((".", "__pycache__", "site-packages")):
+                    continue
+                if entry.is_dir(follow_symlinks=False):
+                    directories.append(entry.path)
+                else:
+                    status = entry.stat(follow_symlinks=False)
+                    files[entry.path] = status.st_mtime_ns, status.st_size
+    return files

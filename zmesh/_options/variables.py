@@ -12,6 +12,7 @@ HOST_PATHS = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # another host keeps
 NAMED = "ZMESH_SEND_ENV"  # names, separated by commas, that are sent although they are on the lists below
 HASH_SEED = "0"  # the PYTHONHASHSEED of all workers, so that `hash(text)` is the same on every host
 LAUNCH = "ZMESH_LAUNCH"  # set by `zmesh launch`; see _launch/report.py
+STATELESS = "ZMESH_STATELESS"  # packages, separated by commas, whose compiled code a launched program does not set up
 POST_MORTEM = ("ZMESH_POST_MORTEM", "RAY_DEBUG_POST_MORTEM")  # if one is 1, a task that raises waits in the debugger
 
 _OF_A_HOST = (

@@ -29,6 +29,7 @@ class Settings:
     Attributes:
         inherits: Whether the workers get the variables of modules, as with `fork`.
         given: Variables of installed modules that they get too; see `module_state.Recorder`.
+        has_script: Whether their initializer imports the script, as under `zmesh launch`.
         awaits_calls, awaits_workers: Whether the program's exit waits for the calls, and for the workers to exit.
         is_interruptible: Whether `Workers.interrupt` works, which costs each worker a call.
         replaces_leaking: Whether a worker whose memory grows from call to call is replaced.
@@ -49,6 +50,7 @@ class Settings:
         self.initializer, self.initargs = initializer, initargs
         self.inherits = getattr(context, "get_start_method", lambda allow_none: "fork")(allow_none=False) == "fork"
         self.given: dict[str, dict[str, Any]] = getattr(context, "zmesh_variables", {})
+        self.has_script: bool = getattr(context, "zmesh_has_script", False)
         self.awaits_calls = self.awaits_workers = True
         self.is_interruptible = False
         # An initializer may take one of `max_workers` things from a queue, so it runs again only if that is expected.

@@ -68,7 +68,8 @@ def get(dsk: Any, keys: Any, **options: Any) -> Any:
     inputs = dict.fromkeys(key for node in local_graph.values() for key in node.dependencies) | dict.fromkeys(wanted)
     with local_callbacks() as callbacks:
         lease = StoreLease()
-        refs, completions = _submit(dsk, remote_graph, [key for key in inputs if key not in local_graph], lease)
+        needed = [key for key in inputs if key not in local_graph]
+        refs, completions = _submit(dsk, remote_graph, needed, lease, options.get("zmesh_run"))
         try:
             if local_graph:
                 local_graph |= {key: Task(key, partial(_take, refs, key)) for key in refs}
@@ -159,9 +160,12 @@ class _Persisted(Task):  # type: ignore[misc]  # dask has no types
 
 
 def _submit(
-    dsk: Any, graph: Graph, keys: list[Any], lease: StoreLease
+    dsk: Any, graph: Graph, keys: list[Any], lease: StoreLease, runner: Any = None
 ) -> tuple[dict[Any, ObjectRef[Any]], dict[Any, ObjectRef[Any]]]:
     """Submit a part of the graph `dsk`, in the order that dask considers best for memory use.
+
+    Args:
+        runner: Called in the worker with each task and its inputs, to run it. `zmesh launch` has one.
 
     Returns:
         ({key: ref to its value} for the requested keys, {key: ref that is ready when the task finishes} for all tasks).
@@ -170,6 +174,7 @@ def _submit(
     annotations = dsk.__dask_annotations__() if hasattr(dsk, "__dask_annotations__") else {}
     resources, retries = annotations.get("resources", {}), annotations.get("retries", {})
     replace_partds(graph, lease)
+    runner = runner and api.put(runner)
     # A shuffle needs additional workers, for its actor and for the tasks that wait for it. Preloading lets those
     # workers start with dask already imported.
     _run.__preload__ = [name for name in _COLLECTIONS if name in sys.modules]  # type: ignore[attr-defined]
@@ -192,7 +197,7 @@ def _submit(
             required = tuple(resources.get(key, {}).items())
             run = _remote_function_for(_name_of(node), bool(dependencies), required, retries.get(key, 0))
             values[key], completions[key] = run.remote(
-                node, dependencies, *(values[dependency] for dependency in dependencies)
+                runner, node, dependencies, *(values[dependency] for dependency in dependencies)
             )
         for dependency in dependencies:
             dependents[dependency] -= 1
@@ -223,8 +228,9 @@ def _remote_function_for(
     )
 
 
-def _run(node: GraphNode, dependencies: tuple[Any, ...], *values: Any) -> tuple[Any, str]:
-    result = node(dict(zip(dependencies, values, strict=True)))
+def _run(runner: Any, node: GraphNode, dependencies: tuple[Any, ...], *values: Any) -> tuple[Any, str]:
+    inputs = dict(zip(dependencies, values, strict=True))
+    result = runner(node, inputs) if runner else node(inputs)
     for value in values:
         if type(value) is Shuffle:
             value.commit(node.key)

@@ -94,6 +94,40 @@ def test_a_dask_cluster_has_its_own_scratch_directories_and_plain_output(lab):
     assert run(lab, script, {"main.py": program}) == ("text\n", "zmesh: a Dask cluster ran on 2 hosts")
 
 
+SCRIPT = """
+import multiprocessing, os, pathlib
+{top}
+def work(_):
+    return {call}
+if __name__ == "__main__":
+    with multiprocessing.Pool(4) as pool:
+        print(set(pool.map(work, range(8), 1)))
+"""
+
+
+@pytest.mark.parametrize(
+    ("top", "outcome"),
+    [
+        ("TEXT = os.environ.get('MY_API_KEY')", "8 calls went"),
+        ("TEXT = pathlib.Path('text').read_text()", "8 calls went"),
+        ("TEXT = pathlib.Path('../text').read_text()", "is not shared"),
+        ("TEXT = os.path.exists('../text')", "is not shared"),
+    ],
+)
+def test_the_top_of_a_script_may_depend_on_the_laptop(lab, top, outcome):
+    files = {"main.py": SCRIPT.format(top=top, call="TEXT")}
+    before = "echo a > text; echo b > ../text; export MY_API_KEY=c;"
+    output, line = run(lab, f"{before} zmesh launch python main.py", files)
+    assert output == run(lab, f"{before} python main.py", files)[0]
+    assert outcome in line
+
+
+def test_a_call_raises_if_it_returns_the_name_of_a_packages_temporary_file(lab):
+    files = {"main.py": SCRIPT.format(top="import urllib.request", call="urllib.request.urlretrieve('data:,a')[0]")}
+    assert "which only its host has" in run(lab, "! zmesh launch python main.py 2>&1", files)[0]
+    assert "8 calls went" in run(lab, "ZMESH_PER_HOST=/tmp zmesh launch python main.py", files)[1]
+
+
 def test_optuna_shares_its_journal(lab):
     output, line = run(lab, recipe("Optuna").replace("study.py", "programs.py optuna 4"))
     assert (output, line) == ("20\n", "zmesh: 4 calls went to 2 hosts")
@@ -115,7 +149,7 @@ FURTHER = {
     "black": "black -q -W JOBS m?.py; cat m?.py",
     "yapf": "yapf -i -p m?.py; cat m?.py",
 }
-STAYING = ("black", "mpire", "pebble")
+STAYING = ("mpire", "pebble")
 
 
 @pytest.mark.parametrize("name", FURTHER)

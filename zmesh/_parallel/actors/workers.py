@@ -51,6 +51,7 @@ class ActorWorkers:
         self._settings = settings
         local_proxies.check(settings.initializer, settings.initargs)
         self._destination = by_value.Pool()
+        self._destination.has_script = settings.has_script
         with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
             initial = [] if settings.initializer is None else [api.put((settings.initializer, settings.initargs))]
         self.inheritance = Inheritance(self._destination, initial, settings.given, is_forked=settings.inherits)

@@ -240,6 +240,8 @@ class _Pickler:
         return _after(Call(merging.receive, value, self.versioned, manifest), value)
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
+        if self._pool is not None and self._pool.has_script and value.__module__ == "__main__" and is_bound(value):
+            return NotImplemented
         shares = self._shares and type(value) is types.FunctionType
         is_cacheable = not (shares or THREAD.is_initializer or THREAD.sends_annotations)
         if self._captured is None and self._reducer is None and is_cacheable:

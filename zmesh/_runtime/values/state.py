@@ -30,6 +30,8 @@ class Pool:
         used_by_initializer: The names of the script's globals that the initializer refers to.
     """
 
+    has_script = False  # whether its workers import the script, and so need only the names of its definitions
+
     def __init__(self) -> None:
         self.initialized: set[tuple[int, str]] = set()
         self.used_by_initializer: set[str] = set()

@@ -1,0 +1,71 @@
+"""Compares the globals of the program's own modules between two moments, or between two processes."""
+
+import hashlib
+import logging
+import pickle
+import sys
+import types
+from typing import Any
+
+from zmesh._launch import imports
+from zmesh._runtime.values.main_module import PLAIN
+from zmesh._runtime.values.state import THREAD
+
+# Calls can take these to the mesh, although the standard pickler rejects them.
+_VIEWS: tuple[type[Any], ...] = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
+
+type Name = tuple[str, str]  # of a module, and of a global in it
+
+
+def of_program() -> dict[Name, bytes]:
+    """Return the digest of each global of the script and the program's modules, except objects such as `os.environ`."""
+    own = imports.own_modules()
+    libraries = [imports.globals_of(module) for module in list(sys.modules) if module not in (*own, "__mp_main__")]
+    borrowed = {id(value) for values in libraries for value in values.values() if type(value) not in PLAIN}
+    return {
+        (module, name): digest(value)
+        for module in own
+        for name, value in imports.globals_of(module).items()
+        if (str(name)[:2] != "__" or name == "__file__") and id(value) not in borrowed
+    }
+
+
+def digest(value: Any) -> bytes:
+    """Return bytes that are the same for equal values, also in another process. Without a pickle, return its type."""
+    hasher = hashlib.sha256()
+    try:
+        with THREAD.using(ref_lists=[[]]):
+            _Describer(types.SimpleNamespace(write=hasher.update), pickle.HIGHEST_PROTOCOL).dump(value)
+    except Exception:  # pickling runs the program's code
+        return type(value).__qualname__.encode()
+    return hasher.digest()
+
+
+class _Describer(pickle.Pickler):
+    """Writes a pickle that is never loaded, and that has the data in the program's functions and classes."""
+
+    def reducer_override(self, value: Any) -> Any:
+        cls = type(value)
+        is_definition = issubclass(cls, type | types.FunctionType)
+        is_own = is_definition and (imports.is_own(value.__module__) or "<" in value.__qualname__)
+        if is_own and cls is types.FunctionType:
+            cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+            state = value.__code__.co_firstlineno, value.__defaults__, value.__kwdefaults__, cells, vars(value)
+            return str, (value.__qualname__,), state
+        if is_own:
+            attributes = {name: part for name, part in vars(value).items() if _is_data(name, part)}
+            return str, (value.__qualname__,), attributes
+        if cls in _VIEWS:
+            return str, (cls.__name__,), [list(value.items() if cls is types.MappingProxyType else value)]
+        if cls is types.ModuleType or issubclass(cls, logging.Logger):
+            return str, (cls.__name__,)
+        if issubclass(cls, getattr(sys.modules.get("numpy"), "memmap", ())):
+            return str, (str(value.filename),), value.shape
+        if issubclass(cls, getattr(sys.modules.get("torch"), "Tensor", ())):  # its own pickle holds its address
+            return str, (str(value.dtype),), [value.detach().cpu().double().numpy()]
+        return NotImplemented
+
+
+def _is_data(name: str, value: Any) -> bool:
+    """Return whether an attribute of a class is neither a method nor one of the caches of Python, such as of enums."""
+    return not (name.startswith("_") and name.endswith(("_", "_impl"))) and not hasattr(type(value), "__get__")
