@@ -156,6 +156,30 @@ IN_THE_MESH = {  # {name: (the number of calls, the program)}
             print(pool.apply(deep.leaves, [0]))
         """,
     ),
+    "a package that the call uses indirectly": (
+        1,
+        """
+        with open("site-packages/outer.py", "w") as source:
+            source.write("def set_up():\\n    from tool import settings\\n    settings.FACTOR = 3\\n")
+            source.write("def call():\\n    from tool import work\\n    return work.work(2)")
+        import outer
+        outer.set_up()
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(outer.call))
+        """,
+    ),
+    "an exit handler at the top of the script": (
+        2,
+        """
+        import atexit, pathlib
+        atexit.register(pathlib.Path("part").unlink, missing_ok=True)
+        if __name__ == "__main__":
+            for _ in range(2):
+                with ProcessPoolExecutor(2) as executor:
+                    executor.submit(pathlib.Path("part").touch).result()
+                print(os.path.exists("part"))
+        """,
+    ),
     "changes between calls": (
         3,
         """

@@ -13,6 +13,7 @@ from zmesh._launch import digests, hidden, imports, report
 from zmesh._launch.routes import Route, StaysLocal, check_paths
 from zmesh._runtime.program import library_settings, loggers, warning_filters
 from zmesh._runtime.values import module_state
+from zmesh._runtime.values.main_module import PLAIN
 
 _MACHINERY = {"cloudpickle", "dill", "joblib", "multiprocess", "pathos", "tqdm"}  # their variables hold pools and locks
 
@@ -140,6 +141,8 @@ class Fork:
         for module, changed in self._changed.items():
             if module.partition(".")[0] in packages:
                 self._add(module, changed)
+            elif not self._has_started:  # the calls may use it indirectly
+                self._add(module, changed, only_plain=True)
         for module, reason in self._obstacles.items():
             if module.partition(".")[0] in needed:
                 raise StaysLocal(reason)
@@ -167,9 +170,11 @@ class Fork:
             shown = f"{module}.{name}".removeprefix("__main__.")
             raise StaysLocal(f"`{shown}` has changed since its workers were forked")
 
-    def _add(self, module: str, changed: imports.Variables) -> None:
+    def _add(self, module: str, changed: imports.Variables, *, only_plain: bool = False) -> None:
         for name, value in changed.values.items():
             parts = imports.new_parts(module, name, value)
+            if only_plain and not all(type(part) in PLAIN for part in ([value] if parts is None else parts)):
+                continue
             if is_thread_local := type(value) is threading.local:
                 value = dict(vars(value))
             if module in self._own:

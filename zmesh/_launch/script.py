@@ -4,6 +4,7 @@ The pool's own processes have done so already, with all effects. This import is 
 calls have written their results. So it is silent and removes nothing, and a `trial` has shown that it writes nothing.
 """
 
+import atexit
 import contextlib
 import functools
 import importlib
@@ -39,7 +40,7 @@ class Script(NamedTuple):
         copies: Some of their values as pickles, for a worker whose own import gives others.
         log_files: The files of their logging handlers.
         random_state: That of the module `random`, if they agree on it.
-        is_preloaded: Whether the import has preceded their start, and so does not change their directory.
+        is_preloaded: Whether they were forked after the import, so that they lack its directory and exit handlers.
     """
 
     source: bytes
@@ -57,7 +58,7 @@ def load(script: Script) -> list[Name]:
     vars(main).update(script.attributes)
     sys.modules["__main__"] = sys.modules[NAME] = main
     importability._scanned.is_importable[NAME] = True  # the program has the script under that name too
-    with _repeating():
+    with _repeating(has_exit_handlers=not script.is_preloaded):
         if main.__package__:
             importlib.import_module(main.__package__)
         exec(compile(script.source, main.__file__ or "", "exec"), vars(main))
@@ -123,7 +124,7 @@ _is_importing = [False]
 
 
 @contextlib.contextmanager
-def _repeating() -> Iterator[None]:
+def _repeating(*, has_exit_handlers: bool) -> Iterator[None]:
     """Discard output and log records, and leave the program's files and directories as they are."""
 
     def call(name: str, original: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -131,6 +132,10 @@ def _repeating() -> Iterator[None]:
         if not (is_done and _is_in_own_import()):
             original(*args, **kwargs)
 
+    def register(function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return function if _is_in_own_import() and not has_exit_handlers else at_exit(function, *args, **kwargs)
+
+    at_exit, vars(atexit)["register"] = atexit.register, register
     originals = {name: getattr(os, name) for name in (*_SKIPPED, "mkdir")}
     patches = {name: functools.partial(call, name, original) for name, original in originals.items()}
     streams = {descriptor: os.dup(descriptor) for descriptor in (1, 2)}
@@ -145,7 +150,7 @@ def _repeating() -> Iterator[None]:
         yield
     finally:
         _is_importing[0] = vars(multiprocessing.current_process())["_inheriting"] = False
-        logger.handle = handle
+        logger.handle, vars(atexit)["register"] = handle, at_exit
         vars(os).update({name: originals[name] for name in patches if getattr(os, name) is patches[name]})
         sys.stdout.flush()
         sys.stderr.flush()

@@ -98,7 +98,7 @@ def _examine(context: Any) -> tuple[script.Script | None, dict[str, Any]]:
         return None, logs
     agreed = dict(first.digests.items() & second.digests.items())
     random_state = first.random_state if first.random_state == second.random_state else None
-    is_preloaded = context.get_start_method() == "forkserver"
+    is_preloaded = context.get_start_method() == "forkserver" and first.attributes["__spec__"] is None  # not with -m
     return first._replace(digests=agreed, random_state=random_state, is_preloaded=is_preloaded), logs
 
 
