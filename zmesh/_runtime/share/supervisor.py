@@ -235,9 +235,13 @@ class Supervisor:
             has_room = len(self._sources) < SOURCES_MAX
             if note and may_find_source and has_room and seccomp.is_thread_of(thread, self._worker):
                 self._sources[path], note = note, ""  # it may be `inspect`, so the worker decides
+        self._tell_worker(number, note)
+        return number
+
+    def _tell_worker(self, number: int, note: str) -> None:
+        """Keep the reason for a refusal, if any, and signal the worker once that there is something to collect."""
         if note and len(self._errors) < NOTES_MAX:
             self._errors.append((number, os.fsencode(note).decode(errors="backslashreplace")))
         if (self._errors or self._used or self._sources) and not self._has_signalled:
             self._has_signalled = True
             self._send(b".")
-        return number
