@@ -586,7 +586,8 @@ AT_THE_TOP = {  # {a part of the reason: what the top of the script does, and wh
     ),
     "another value of `__main__.NOISE`": ("NOISE = os.urandom(2_000_000)", "return hash(NOISE)"),
     "create a lock": ("import own", "return own.count()"),
-    "cannot be imported in the mesh": ("assert 'ZMESH_LAUNCH' in os.environ or 'zmesh' not in sys.modules", "pass"),
+    "another value of `drawn.ORDER`": ("import drawn", "return drawn.ORDER[1]"),
+    "cannot import the script again": ("assert 'ZMESH_LAUNCH' in os.environ or 'zmesh' not in sys.modules", "pass"),
 }
 
 
@@ -594,6 +595,7 @@ AT_THE_TOP = {  # {a part of the reason: what the top of the script does, and wh
 def test_a_pool_stays_here_if_importing_the_script_again_would_matter(run, tmp_path, reason):
     top, call = AT_THE_TOP[reason]
     (tmp_path / "own.py").write_text("import multiprocessing\nlock = multiprocessing.Lock()\ndef count(): return 1")
+    (tmp_path / "drawn.py").write_text("import os, threading\nORDER = threading.Lock(), os.urandom(9)")
     program = f"""
         {top}
         def work(_):
@@ -605,6 +607,63 @@ def test_a_pool_stays_here_if_importing_the_script_again_would_matter(run, tmp_p
     line = last_line_of(run, program)
     assert line.startswith("zmesh: 0 calls")
     assert reason in line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("top", ["shutil.rmtree('out', ignore_errors=True)", "open('log', 'w').close()"])
+def test_a_forked_pool_stays_here_if_importing_a_module_again_would_matter(run, tmp_path, top):
+    source = (
+        f"import os, shutil\n{top}\nos.makedirs('out', exist_ok=True)\ndef work(n): open(f'out/{{n}}', 'w').close()"
+    )
+    (tmp_path / "own.py").write_text(source)
+    program = """
+        import own
+        with mp.get_context("fork").Pool(2, maxtasksperchild=1) as pool:
+            pool.map(own.work, range(4), 1)
+        print(sorted(os.listdir("out")))
+        """
+    assert "each worker would repeat" in last_line_of(run, program)
+
+
+@pytest.mark.slow
+def test_a_later_function_gets_the_originals_value_of_a_random_global(run):
+    program = """
+        NOISE = os.urandom(9)
+        def noise(_):
+            return NOISE
+        if __name__ == "__main__":
+            with Pool(2, maxtasksperchild=1) as pool:
+                print(pool.map(square, [2]), len(set(pool.map(noise, range(3), 1))))
+        """
+    assert last_line_of(run, program).startswith("zmesh: 4 calls")
+
+
+@pytest.mark.slow
+def test_a_pool_stays_here_once_the_script_has_been_edited(run):
+    program = """
+        if __name__ == "__main__":
+            for _ in range(2):
+                with Pool(2) as pool:
+                    print(pool.map(square, [3]))
+                source = open(__file__).read()
+                open(__file__, "w").write(source.replace("x * x", "x + x"))
+        """
+    assert last_line_of(run, program).endswith("has changed since the program began")
+
+
+@pytest.mark.slow
+def test_a_later_worker_does_not_run_a_command_that_the_first_has_skipped(run, tmp_path):
+    program = """
+        if os.path.exists("result"):
+            os.system("rm result")
+        def work(_):
+            open("result", "w").close()
+        if __name__ == "__main__":
+            with Pool(2, maxtasksperchild=1) as pool:
+                pool.map(work, range(4), 1)
+        """
+    assert "each worker would repeat os.system" in run(program, ZMESH, "launch").stderr
+    assert (tmp_path / "result").exists()
 
 
 @pytest.mark.slow

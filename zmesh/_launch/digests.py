@@ -1,5 +1,7 @@
 """Compares the globals of the program's own modules between two moments, or between two processes."""
 
+import contextlib
+import copyreg
 import hashlib
 import logging
 import pickle
@@ -31,14 +33,13 @@ def of_program() -> dict[Name, bytes]:
 
 
 def digest(value: Any) -> bytes:
-    """Return bytes that are the same for equal values, also in another process. Without a pickle, return its type."""
-    hasher = hashlib.sha256()
-    try:
-        with THREAD.using(ref_lists=[[]]):
-            _Describer(types.SimpleNamespace(write=hasher.update), pickle.HIGHEST_PROTOCOL).dump(value)
-    except Exception:  # pickling runs the program's code
-        return type(value).__qualname__.encode()
-    return hasher.digest()
+    """Return bytes that are the same for equal values, also in another process. A part without a pickle is its type."""
+    for describer in _Describer, _LenientDescriber:
+        hasher = hashlib.sha256()
+        with contextlib.suppress(Exception), THREAD.using(ref_lists=[[]]):  # pickling runs the program's code
+            describer(types.SimpleNamespace(write=hasher.update), pickle.HIGHEST_PROTOCOL).dump(value)
+            return hasher.digest()
+    return type(value).__qualname__.encode()
 
 
 class _Describer(pickle.Pickler):
@@ -64,6 +65,20 @@ class _Describer(pickle.Pickler):
         if issubclass(cls, getattr(sys.modules.get("torch"), "Tensor", ())):  # its own pickle holds its address
             return str, (str(value.dtype),), [value.detach().cpu().double().numpy()]
         return NotImplemented
+
+
+class _LenientDescriber(_Describer):
+    """Takes twice as long, since it first tries to reduce each part."""
+
+    def reducer_override(self, value: Any) -> Any:
+        reduced = super().reducer_override(value)
+        is_by_name = issubclass(type(value), type | types.FunctionType) or type(value) in copyreg.dispatch_table
+        if reduced is NotImplemented and not is_by_name:
+            try:
+                value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+            except Exception:
+                return str, (type(value).__qualname__,)
+        return reduced
 
 
 def _is_data(name: str, value: Any) -> bool:

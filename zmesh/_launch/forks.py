@@ -9,7 +9,7 @@ import types
 from typing import Any
 
 from zmesh._base.pickling import Call
-from zmesh._launch import digests, hidden, imports, report
+from zmesh._launch import digests, hidden, imports, report, trials
 from zmesh._launch.routes import Route, StaysLocal, check_paths
 from zmesh._runtime.program import library_settings, loggers, warning_filters
 from zmesh._runtime.values import module_state
@@ -146,6 +146,7 @@ class Fork:
         for module, reason in self._obstacles.items():
             if module.partition(".")[0] in needed:
                 raise StaysLocal(reason)
+        trials.check_modules(route.modules)
 
     def _check_script(self, names: set[str]) -> None:
         """Raise StaysLocal unless copies of these globals are what the original's workers have."""

@@ -17,7 +17,7 @@ from dask.tokenize import tokenize
 
 from zmesh._base.plural import plural
 from zmesh._base.user_modules import is_user_module
-from zmesh._launch import hidden, imports, report
+from zmesh._launch import hidden, imports, report, trials
 from zmesh._launch.routes import Route, StaysLocal
 from zmesh._parallel.actors import proxy
 from zmesh._runtime.values.code_names import assigned_names, global_names
@@ -57,6 +57,7 @@ def compute(original: Any, is_threaded: bool, dsk: Any, keys: Any, **options: An
             _check_isolation(list(route.definitions))
             _check_context()
             _check_delayed(_delayed_calls(graph.values(), graph))
+        trials.check_modules(route.modules)
         if not options.get("pool"):
             uses = Counter([*wanted, *(key for node in graph.values() for key in node.dependencies)])
             watched = {key for key, count in uses.items() if count > 1 or not isinstance(key, str)}

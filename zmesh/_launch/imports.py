@@ -9,6 +9,7 @@ import mmap
 import operator
 import sys
 import threading
+import time
 import types
 import weakref
 import zlib
@@ -18,6 +19,7 @@ from typing import Any
 
 from zmesh._base.user_modules import ANNOTATORS, is_python_or_zmesh, is_user_module
 
+STARTED_S = time.time()  # the launcher imports this module as Python starts
 ITEMS_MAX = 1000  # the items of a larger container are not examined in turn
 PIECE_ITEMS = 1 << 16  # of an array, for its checksum
 _ATOMS = {

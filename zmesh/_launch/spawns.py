@@ -6,52 +6,51 @@ processes report their globals, and a worker in the mesh checks those on which t
 
 import contextlib
 import itertools
-import logging
-import multiprocessing
 import os
 import pathlib
 import pickle
 import random
 import sys
-import traceback
 import types
 from typing import Any
 
-from zmesh._api import internal
-from zmesh._launch import digests, imports, report, script
+from zmesh._launch import digests, imports, report, script, trials
 from zmesh._launch.digests import Name
 from zmesh._launch.routes import Route, StaysLocal, check_paths
-from zmesh._parallel.executor import Executor
 from zmesh._runtime.program import loggers
 from zmesh._runtime.values.importability import is_bound
-from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 COPY_BYTES_MAX = 1 << 20
-FILES_MAX = 10_000  # that are watched while the script is imported
-_trials: dict[str, list[Name] | str] = {}  # by start method: the result of `script.trial`, or why it has failed
+# By start method and working directory: the result of `script.load` in a trial, or why that has failed.
+_outcomes: dict[tuple[str, str], list[Name] | str] = {}
 
 
 class Spawn:
     """Like `Fork`, for `spawn` and `forkserver`."""
 
     def __init__(self, context: Any, start: Any) -> None:
-        method = context.get_start_method()
-        files = {} if method in _trials else _project_files()
+        key = context.get_start_method(), os.getcwd()
+        trials.check_unedited(imports.own_modules())
+        files = {} if key in _outcomes else trials.project_files()
         self._script, logs = _examine(context)
         self._start = start._replace(logging=logs)
-        if self._script is not None and method not in _trials:
-            _trials[method] = _try(self._start._replace(script=self._script), files)
-        if isinstance(outcome := _trials.get(method, []), str):
+        if self._script is not None and key not in _outcomes:
+            try:
+                _outcomes[key] = trials.run("the script", self._start._replace(script=self._script).try_script, files)
+            except StaysLocal as reason:
+                _outcomes[key] = str(reason)
+        if isinstance(outcome := _outcomes.get(key, []), str):
             raise StaysLocal(outcome)
         self._differing = outcome
         # A pool in the mesh passes nothing on to spawned workers. Without a script, definitions travel by value.
         self.context = types.SimpleNamespace(get_start_method=lambda **_: "spawn", zmesh_has_script=bool(self._script))
 
     def start(self, route: Route) -> Any:
-        """Return the `Start` of the workers. Of the script's globals, only those that the calls use are sent."""
+        """Return the `Start` of the workers. Of the script's globals, only those that may be needed are sent."""
         if self._script is None:
             return self._start
-        copies = {name: data for name, data in self._script.copies.items() if _is_used(name, route)}
+        copies = self._script.copies
+        copies = {name: copies[name] for name in copies if name in self._differing or _is_used(name, route)}
         self._script = self._script._replace(copies=copies)
         return self._start._replace(script=self._script)
 
@@ -106,8 +105,7 @@ def _describe(writer: Any) -> None:
     """In one of the pool's own processes: send what `_examine` needs."""
     state, main, described = loggers.state(), imports.globals_of("__main__"), None
     levels = {name: [level, propagate, None] for name, (level, propagate, _) in state["loggers"].items()}
-    handlers = [handler for name in levels for handler in logging.getLogger(name).handlers]
-    log_files = [handler.baseFilename for handler in handlers if isinstance(handler, logging.FileHandler)]
+    log_files = trials.log_files()
     if main["__name__"] == script.NAME:
         attributes = {name: main[name] for name in ("__file__", "__package__", "__spec__")}
         source, random_state = pathlib.Path(main["__file__"]).read_bytes(), random.getstate()
@@ -133,38 +131,3 @@ def _copy_of(value: Any) -> bytes:
     except Exception:  # pickling runs the program's code
         return b""
     return bytes(data)
-
-
-def _try(start: Any, files: dict[str, tuple[int, int]]) -> list[Name] | str:
-    """Import the script in the mesh, on another host if there is one. `files` shows whether compiled code writes."""
-    own = internal.node_info().id
-    node = max(internal.node_cpus().items(), key=lambda item: (item[1] > 0, item[0] != own), default=[own])[0]
-    options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}
-    executor = Executor(1, multiprocessing.get_context("spawn"), options=options)
-    try:
-        differing: list[Name] = executor.submit(start.try_script).result()
-    except (Exception, SystemExit) as error:
-        return f"the script cannot be imported in the mesh ({' '.join(traceback.format_exception_only(error)).strip()})"
-    finally:
-        executor.kill_workers()
-    for path, (time, size) in _project_files().items():
-        if path in files and time != files[path][0] and size <= files[path][1]:  # others may be appending to logs
-            return f"the script cannot be imported in the mesh (each worker would write {path} again)"
-    return differing
-
-
-def _project_files() -> dict[str, tuple[int, int]]:
-    """Return the modification times and sizes of the visible files in the working directory, nearest first."""
-    files: dict[str, tuple[int, int]] = {}
-    directories = [os.curdir]
-    for directory in directories:
-        with contextlib.suppress(OSError), os.scandir(directory) as entries:
-            for entry in itertools.islice(entries, max(0, FILES_MAX - len(files) - len(directories))):
-                if entry.name.startswith((".", "__pycache__", "site-packages")):
-                    continue
-                if entry.is_dir(follow_symlinks=False):
-                    directories.append(entry.path)
-                else:
-                    status = entry.stat(follow_symlinks=False)
-                    files[entry.path] = status.st_mtime_ns, status.st_size
-    return files

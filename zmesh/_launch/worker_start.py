@@ -58,9 +58,9 @@ class Start(NamedTuple):
             initializer(*initargs)
 
     def try_script(self) -> Any:
-        """Return the result of `script.trial`."""
+        """Return the result of `script.load`."""
         self._apply()
-        return script.trial(self.script)
+        return script.load(self.script)
 
     def _apply(self) -> None:
         vars(os)["cpu_count"] = lambda: self.cpus
