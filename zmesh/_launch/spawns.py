@@ -141,6 +141,7 @@ def _try(start: Any, files: dict[str, tuple[int, int]]) -> list[Name] | str:
     node = max(internal.node_cpus().items(), key=lambda item: (item[1] > 0, item[0] != own), default=[own])[0]
     options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}
     executor = Executor(1, multiprocessing.get_context("spawn"), options=options)
+    executor._settings.refusals.fails_program = False
     try:
         differing: list[Name] = executor.submit(start.try_script).result()
     except (Exception, SystemExit) as error:

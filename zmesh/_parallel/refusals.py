@@ -35,6 +35,7 @@ class Refusals:
     def __init__(self) -> None:
         self._errors: dict[int, tuple[BaseException, TracebackType | None]] = {}  # by `id`
         self.compare_postponed: Callable[[bool], None] | None = None  # of forked workers; True for the last time
+        self.fails_program = True  # False if the calls are zmesh's own
         self.threads: set[int] = set()  # those that are sending the pool's calls and running its callbacks
 
     def check_wait(self, timeout: float | None) -> None:
@@ -66,7 +67,7 @@ class Refusals:
         if is_refusal(error) or isinstance(error, RuntimeEnvError):
             self.add(error)
         is_disk_full = getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)  # as it would be without zmesh
-        if is_refusal(error) and not is_disk_full:
+        if is_refusal(error) and not is_disk_full and self.fails_program:
             _fail_program(error)
 
     def mark_seen(self, error: BaseException | None) -> None:
