@@ -34,6 +34,7 @@ def run(what: str, function: Callable[[], Any], files: dict[str, tuple[int, int]
     node = max(internal.node_cpus().items(), key=lambda item: (item[1] > 0, item[0] != own), default=[own])[0]
     options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}
     executor = Executor(1, multiprocessing.get_context("spawn"), options=options)
+    executor._settings.refusals.fails_program = False
     try:
         result = executor.submit(function).result()
     except (Exception, SystemExit) as error:
