@@ -1,4 +1,4 @@
-"""Collects the hidden entries of the home directory that this process's calls name, such as ~/.cache/myapp.
+"""Collects the hidden entries of the home directory that this process's calls name by an absolute path.
 
 Hosts have their own hidden entries, which is right for the caches of libraries. Nothing on the disk tells those from
 a program's data, but the program passes the paths of its data around. The fence covers these; see
@@ -17,10 +17,7 @@ VALUE_BYTES_MAX = 16 * 1024  # of a value's pickle that are searched
 
 _HOME = os.path.abspath(os.path.expanduser("~"))
 # An entry is in the home directory itself, or in one of those that all applications use.
-_ENTRY = rb"(\.(?:(?:cache|config|local/share|local/state)/)?[\w.+@-]+)"
-# Each pattern begins with a literal, which makes the search fast. `~` counts only at the start of a pickled string, so
-# that a mention in a docstring does not.
-_PATTERNS = re.escape(os.fsencode(_HOME)) + b"/" + _ENTRY, rb"(?s)~/(?<=\x8c.~/)" + _ENTRY
+_ENTRY = re.escape(os.fsencode(_HOME)) + rb"/(\.(?:(?:cache|config|local/share|local/state)/)?[\w.+@-]+)"
 # Each host has its own of these, even if the program names them: the caches of libraries, and a login's credentials.
 _OF_HOSTS = frozenset(
     "cache config local huggingface torch torch_extensions matplotlib numba pip uv keras triton nv jax zmesh "  # noqa: SIM905
@@ -35,12 +32,11 @@ def note(data: bytes, end: int = VALUE_BYTES_MAX) -> None:
     """Collect the entries that the beginning of a pickle names. Thread-safe."""
     if data.find(b"/.", 0, end) < 0:
         return
-    for pattern in _PATTERNS:
-        for name in re.compile(pattern).findall(data, 0, end):
-            if name not in _seen and len(_seen) < ENTRIES_MAX:
-                _seen.add(name)
-                if not _is_of_hosts(path := os.path.join(_HOME, os.fsdecode(name))):
-                    named.append(path)
+    for name in re.compile(_ENTRY).findall(data, 0, end):
+        if name not in _seen and len(_seen) < ENTRIES_MAX:
+            _seen.add(name)
+            if not _is_of_hosts(path := os.path.join(_HOME, os.fsdecode(name))):
+                named.append(path)
 
 
 def _is_of_hosts(path: str) -> bool:

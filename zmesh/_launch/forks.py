@@ -1,4 +1,4 @@
-"""The origin of workers that are forked from the program: those in the mesh get copies of its variables."""
+"""For a pool whose workers are forked from the program: those in the mesh get copies of its variables."""
 
 import io
 import logging

@@ -89,23 +89,23 @@ class _ProcessRoute(Route):
         start = worker_start.Start(
             os.cpu_count(), report.mesh_cpus(), type(context).__module__.partition(".")[0], name, handler
         )
-        self._origin = Fork(start) if context.get_start_method() == "fork" else Spawn(context, start)
+        self._state = Fork(start) if context.get_start_method() == "fork" else Spawn(context, start)
 
     def _check_call(self, function: Any, arguments: Any, *, is_map: bool = False) -> None:
         if self._mesh is None:
             self.check_process()
             arguments = arguments, self._initial
         is_captured = not is_map and type(function) is types.FunctionType and function in self._captured
-        self._origin.check(self, arguments if is_captured else (function, arguments))
+        self._state.check(self, arguments if is_captured else (function, arguments))
 
     def _mesh_arguments(self) -> tuple[Any, Any, Any]:
         """Return the context, the initializer and its arguments for the pool in the mesh."""
-        start, initial = self._origin.start(self), self._initial
+        start, initial = self._state.start(self), self._initial
         try:
             sent = pickle.dumps(initial) if start.script else initial  # it is loaded after the script
         except Exception as error:
             raise StaysLocal(f"its initializer cannot travel ({error})") from None
-        return self._origin.context, start.initialize, (sent,)
+        return self._state.context, start.initialize, (sent,)
 
     def _function(self, executor: Executor, function: Any) -> Any:
         """Return what to send for one call. A function keeps the globals of its first, which have been checked."""

@@ -1,4 +1,4 @@
-"""The origin of workers that are not forked from the program: they import the script, and so do those in the mesh.
+"""For a pool whose workers are not forked from the program: they import the script, and so do those in the mesh.
 
 That gives the same state unless the import depends on its host, its time or on chance. So two of the pool's own
 processes report their globals, and a worker in the mesh checks those on which they agree; see script.py.

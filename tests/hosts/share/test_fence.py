@@ -146,14 +146,13 @@ NAMINGS = {
     "argument": "call.options(**there).remote(use, PATH[0])",
     "path argument": "call.options(**there).remote(use, Path.home().joinpath(*NAME.split('/')))",
     "captured": "zmesh.remote(**there)(lambda: use(PATH[0])).remote()",
-    "tilde": "call.options(**there).remote(lambda path: use(os.path.expanduser(path)), '~/' + NAME)",
     "module": "zmesh.remote(**there)(lambda: use(__import__('app').FOLDER)).remote()",
 }
 
 
 @pytest.mark.parametrize(("number", "naming"), list(enumerate(NAMINGS)))
 def test_a_hidden_directory_that_a_call_names_is_the_programs(site, number, naming):
-    name = [".cache/app", ".app", ".local/share/app", ".config/app", ".app"][number] + str(number)
+    name = [".cache/app", ".app", ".local/share/app", ".config/app"][number] + str(number)
     program = f"""
         NAME = {name!r}
         PATH = [os.path.expanduser("~/" + NAME)]  # a variable that holds the path itself would name it in every case
@@ -182,14 +181,14 @@ def test_a_hidden_directory_that_a_call_names_is_the_programs(site, number, nami
 def test_other_hidden_directories_stay_the_hosts(site):
     program = """
         def fill(*names):
-            os.makedirs(os.path.expanduser("~/.cache/unused"), exist_ok=True)
+            write(os.path.expanduser("~/.literal"), "")
             for name in names:
-                os.makedirs(path := os.path.expanduser(name if name[0] in "/~" else "~/." + name), exist_ok=True)
+                os.makedirs(path := os.path.expanduser(name), exist_ok=True)
                 write(f"{path}/model", "")
         home = os.path.expanduser("~")
+        on(1, len, [f"{home}/.cache/huggingface/hub", f"{home}/.declared", os.environ["TOOL"]])
         for host in 1, 2:
-            on(host, fill, f"~/.cache/huggingface/hub", "~/.declared", os.environ["TOOL"].replace(home, "~"), "unnamed")
-            assert "is not shared" in error_on(host, fill, "~/.cache/unused")
+            on(host, fill, "~/.cache/huggingface/hub", "~/.declared", os.environ["TOOL"].replace(home, "~"), "~/.own")
     """
     finish(site.program(program, ZMESH_PER_HOST="~/.declared", TOOL=f"{HOME}/.tool"))
 
