@@ -335,8 +335,8 @@ class CompiledDAG:
     def teardown(self, kill_actors: bool = False) -> None:
         """Release the graph's actors and arguments. Submitted calls still run, unless the actors are killed."""
         nodes, self._nodes = self._nodes, []
-        for node in nodes if kill_actors else ():
-            if isinstance(node, ClassMethodNode):
+        for node in nodes:
+            if kill_actors and isinstance(node, ClassMethodNode):
                 node._kill_actor()
 
 

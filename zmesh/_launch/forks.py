@@ -132,12 +132,9 @@ class Fork:
         packages = (needed | hidden.packages_of(self._own)) - self._packages - _MACHINERY
         hidden.check_compiled(packages)
         self._packages |= packages
-        for module in () if self._has_started else own:
-            self._variables[module] = dict(self._values[module])
-            for name, value in self._values[module].items():
-                self._check_unchanged(module, name, value)
-                if any(map(_is_open_for_writing, imports.contents(value, module))):
-                    self._obstacles[module] = f"its workers share the open file in `{module}.{name}`"
+        if not self._has_started:
+            for module in own:
+                self._add_own(module)
         for module, changed in self._changed.items():
             if module.partition(".")[0] in packages:
                 self._add(module, changed)
@@ -147,6 +144,13 @@ class Fork:
             if module.partition(".")[0] in needed:
                 raise StaysLocal(reason)
         trials.check_modules(route.modules)
+
+    def _add_own(self, module: str) -> None:
+        self._variables[module] = dict(self._values[module])
+        for name, value in self._values[module].items():
+            self._check_unchanged(module, name, value)
+            if any(map(_is_open_for_writing, imports.contents(value, module))):
+                self._obstacles[module] = f"its workers share the open file in `{module}.{name}`"
 
     def _check_script(self, names: set[str]) -> None:
         """Raise StaysLocal unless copies of these globals are what the original's workers have."""

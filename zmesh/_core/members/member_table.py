@@ -157,7 +157,9 @@ class Members(Mapping[NodeID, Member]):
     def pick(self, rng: random.Random, fits: Callable[[NodeID], bool]) -> NodeID | None:
         """Return a random live member for which `fits` is true, or None."""
         split, total = len(self._base.order), len(self._base.order) + len(self._added)
-        for _ in range(_DRAWS if total else 0):
+        if not total:
+            return None
+        for _ in range(_DRAWS):
             index = rng.randrange(total)
             node = self._base.order[index] if index < split else self._added[index - split]
             member = self.get(node)

@@ -405,9 +405,10 @@ class ForkedWorkers:
             may_return = worker.has_replied and not self._is_killed
             unstarted = self._take_back(process, len(process.unresolved))
             self._resolve(process, max(0, len(process.unresolved) - 1))
-            for call in process.unresolved + ([] if may_return else unstarted):
+            failed, returned = (process.unresolved, unstarted) if may_return else (process.unresolved + unstarted, [])
+            for call in failed:
                 call.future.set_exception(BrokenProcessPool(_describe_exit(code)))
-            self._reports.append(Report(worker, unstarted if may_return else [], 0, is_alive=False))
+            self._reports.append(Report(worker, returned, 0, is_alive=False))
         self._processes.remove(process)
 
 

@@ -242,14 +242,8 @@ class _Pickler:
     def _reduce_definition(self, value: Any, name: str) -> Any:
         if self._pool is not None and self._pool.has_script and value.__module__ == "__main__" and is_bound(value):
             return NotImplemented
-        shares = self._shares and type(value) is types.FunctionType
-        is_cacheable = not (shares or THREAD.is_initializer or THREAD.sends_annotations)
-        if self._captured is None and self._reducer is None and is_cacheable:
-            capsule = _capsule_of(value, name)
-            if capsule is not None and capsule.content is not None and not (self.versioned and capsule.has_globals):
-                self.has_separate_globals |= capsule.has_globals
-                self.in_capsules += capsule.classes
-                return _open, capsule.content
+        if (cached := self._reduce_to_capsule(value, name)) is not None:
+            return cached
         reduced = self._cloudpickle(value)
         if reduced is NotImplemented or len(reduced) != 6:  # not by value
             return reduced
@@ -279,6 +273,33 @@ class _Pickler:
             return _reduce_cached(value)
         return super().reducer_override(value)  # type: ignore[misc]
 
+    def _reduce_to_capsule(self, value: Any, name: str) -> Any:
+        """Return how to send the cached pickle of a definition, or None if this pickle cannot use one."""
+        shares = self._shares and type(value) is types.FunctionType
+        is_cacheable = not (shares or THREAD.is_initializer or THREAD.sends_annotations)
+        if self._captured is not None or self._reducer is not None or not is_cacheable:
+            return None
+        capsule = _capsule_of(value, name)
+        if capsule is None or capsule.content is None or (self.versioned and capsule.has_globals):
+            return None
+        self.has_separate_globals |= capsule.has_globals
+        self.in_capsules += capsule.classes
+        return _open, capsule.content
+
+    def _note_function(self, function: types.FunctionType, names: Any, used: dict[str, Any]) -> None:
+        """Record what the caller of this pickler needs to know about a function and its globals."""
+        self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
+        if self._pool is not None and THREAD.is_initializer:
+            self._pool.used_by_initializer.update(used)
+        elif (
+            self._reducer is None
+            and main_module.MAIN.module is None
+            and (shared := surprises.shared_generators(function, used))
+        ):
+            self.generators[function] = shared
+        if self._captured is not None:
+            self._captured.add_function(function, names)
+
     def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
         namespace, names = function.__globals__, global_names(function.__code__)
         if THREAD.sends_annotations:
@@ -297,17 +318,7 @@ class _Pickler:
             own = _unpicklable(used)
             used |= {name: modules.own_value(namespace["__name__"], name) for name in own}
             names = tuple(name for name in names if name not in own)
-        self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
-        if self._pool is not None and THREAD.is_initializer:
-            self._pool.used_by_initializer.update(used)
-        elif (
-            self._reducer is None
-            and main_module.MAIN.module is None
-            and (shared := surprises.shared_generators(function, used))
-        ):
-            self.generators[function] = shared
-        if self._captured is not None:
-            self._captured.add_function(function, names)
+        self._note_function(function, names, used)
         if self._pool is None:
             return reduced
         code, initial, *rest = arguments

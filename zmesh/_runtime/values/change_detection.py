@@ -294,13 +294,18 @@ def edited_modules() -> dict[str, int]:
         spec = getattr(sys.modules.get(name), "__spec__", known)
         if spec is not known:
             _modules.specs[name], _modules.reimport_counts[name] = spec, _modules.reimport_counts.get(name, 0) + 1
-    edited = (notebook.edited_unimported() if _modules.in_notebook else {}) | _modules.reimport_counts
-    for name in list(_modules.specs) if _modules.in_notebook else ():
+    edited = _edited_in_notebook() if _modules.in_notebook else _modules.reimport_counts
+    return edited | _modules.versions  # a worker also forwards the versions that it received
+
+
+def _edited_in_notebook() -> dict[str, int]:
+    edited = notebook.edited_unimported() | _modules.reimport_counts
+    for name in list(_modules.specs):
         with contextlib.suppress(OSError):
             mtime_ns = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
             if _modules.mtimes.setdefault(name, mtime_ns) != mtime_ns:
                 edited[name] = mtime_ns + _modules.reimport_counts.get(name, 0)
-    return edited | _modules.versions  # a worker also forwards the versions that it received
+    return edited
 
 
 def _file_of(name: str, module: Any) -> str:

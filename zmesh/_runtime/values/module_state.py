@@ -208,6 +208,15 @@ class Recorder:
     def _has_own_code(self, value: Any) -> bool:
         return type(value) is types.FunctionType and value.__globals__.get("__name__") in self._modules
 
+    def _attributes_of(self, cls: Any) -> dict[str, Any]:
+        """A library's metaclass, such as that of an enum or a database model, manages all but the plain attributes."""
+        is_managed = any(base.__module__ not in (*_PASSIVE, *self._modules) for base in type(cls).__mro__)
+        return {
+            name: part
+            for name, part in vars(cls).items()
+            if not is_managed or type(part) in PLAIN or (self._has_own_code(part) and part.__name__ == name)
+        }
+
     def _record(self, key: Any, value: Any, module: str, depth: int) -> Variable | None:
         cls = type(value)
         is_definition = issubclass(cls, type | types.FunctionType)
@@ -219,14 +228,7 @@ class Recorder:
             whole = self._record_value(value, module, 0)
             return whole._replace(parts=parts, origin=origin_of(value))
         if is_named:
-            # A library's metaclass, such as that of an enum or a database model, manages all but the plain attributes.
-            is_managed = any(base.__module__ not in (*_PASSIVE, *self._modules) for base in cls.__mro__)
-            attributes = {
-                name: part
-                for name, part in vars(value).items()
-                if not is_managed or type(part) in PLAIN or (self._has_own_code(part) and part.__name__ == name)
-            }
-            parts = self._record_all(attributes, module, depth - 1) if depth else {}
+            parts = self._record_all(self._attributes_of(value), module, depth - 1) if depth else {}
             return Variable(0, parts=parts) if parts else None
         if issubclass(cls, types.ModuleType):
             if value.__name__ == f"{module}.{key}":

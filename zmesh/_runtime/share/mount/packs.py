@@ -84,7 +84,9 @@ class Packs:
         if name not in indexes:
             return self.fetch(directory, [name])
         first = self._buy(listing, directory, packs[indexes[name]])
-        for step in range(1, min(AHEAD_MAX, len(packs)) if was_missed else 0):
+        if not was_missed:
+            return first
+        for step in range(1, min(AHEAD_MAX, len(packs))):
             names = packs[(indexes[name] + step) % len(packs)]
             packed = listing.packed.get(names[0])
             is_here = (packed is not None and packed.checked_s > horizon_s) or names[0] in listing.coming

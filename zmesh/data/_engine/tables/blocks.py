@@ -251,8 +251,8 @@ def check_names(available: Sequence[str], names: Iterable[str], source: str = ""
         if name not in available:
             suggestions = difflib.get_close_matches(str(name), available, 1)
             hint = f"; did you mean {suggestions[0]!r}?" if suggestions else ""
-            for delimiter in ";\t|" if len(available) == 1 else "":
-                if name in available[0].split(delimiter):
+            for delimiter in ";\t|":
+                if len(available) == 1 and name in available[0].split(delimiter):
                     hint = f"; if the file is CSV, use read_csv(..., delimiter={delimiter!r})"
             subject = f"{source} has" if source else "there is"
             raise KeyError(f"{subject} no column {name!r}; available columns: {', '.join(map(repr, available))}{hint}")
