@@ -1,4 +1,8 @@
-"""Applies `.zmeshignore` and `.gitignore` files to a directory tree, by the rules of `man gitignore`."""
+"""Applies `.zmeshignore` and `.gitignore` files to a directory tree, by the rules of `man gitignore`.
+
+pathspec cannot replace the matcher. It misreads some bracket expressions, such as `[[:upper:]]`, and would let files
+through that git excludes. It is also slow to import, and the default patterns apply even without an ignore file.
+"""
 
 import itertools
 import os
@@ -133,7 +137,9 @@ def _read(path: str, directory: str) -> Iterator[_Rule]:
         # Git takes indentation and trailing tabs for a part of the name. They are rarely meant so, and a file that
         # was meant to be excluded must not be uploaded: both readings apply.
         trimmed = re.sub(r"(\\.)|\A\s+|\s+\Z", r"\1", line)
-        for text in dict.fromkeys([exact, trimmed] if trimmed and not trimmed.startswith("#") else []):
+        if not trimmed or trimmed.startswith("#"):
+            continue
+        for text in dict.fromkeys([exact, trimmed]):
             try:
                 yield _rule(text, directory)
             except ValueError as error:

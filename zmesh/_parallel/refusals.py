@@ -1,13 +1,18 @@
 """The errors that only zmesh's pools have, and the checks that raise them when a program reads a result or ends."""
 
+import atexit
 import contextlib
+import errno
+import os
+import sys
+import threading
 from collections.abc import Callable
 from concurrent import futures
 from threading import get_ident
 from types import TracebackType
 from typing import Any
 
-from zmesh._base.tracebacks import is_refusal
+from zmesh._base.tracebacks import ended_by_error, fail_at_exit, is_refusal
 from zmesh.exceptions import (
     MeshError,
     ObjectLostError,
@@ -18,7 +23,10 @@ from zmesh.exceptions import (
 )
 
 ERRORS_MAX = 10_000
+UNREAD_S = 5.0  # after this time, the first refusal of a file is printed unless the program has seen it
 NO_MEMORY = "hosts share no memory. Pass large arrays with zmesh.put, and return results or write them to a file"
+
+_first_refusal: list[str] = []  # the text of the first error with which zmesh has refused a file to a pool's call
 
 
 class Refusals:
@@ -27,6 +35,7 @@ class Refusals:
     def __init__(self) -> None:
         self._errors: dict[int, tuple[BaseException, TracebackType | None]] = {}  # by `id`
         self.compare_postponed: Callable[[bool], None] | None = None  # of forked workers; True for the last time
+        self.fails_program = True  # False if the calls are zmesh's own
         self.threads: set[int] = set()  # those that are sending the pool's calls and running its callbacks
 
     def check_wait(self, timeout: float | None) -> None:
@@ -57,6 +66,9 @@ class Refusals:
         """Like `add`, for an error that a call has raised: it counts if zmesh has refused it a file or module."""
         if is_refusal(error) or isinstance(error, RuntimeEnvError):
             self.add(error)
+        is_disk_full = getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)  # as it would be without zmesh
+        if is_refusal(error) and not is_disk_full and self.fails_program:
+            _fail_program(error)
 
     def mark_seen(self, error: BaseException | None) -> None:
         """Raise and catch an error that the program has fetched, so that it counts as seen."""
@@ -70,6 +82,33 @@ class Refusals:
         if errors and all(error.__traceback__ is traceback for error, traceback in errors):
             raise errors[0][0]
         self.verify(is_last=True)
+
+
+def _fail_program(error: BaseException) -> None:
+    """Make the program exit with status 1. One that was written for the standard library may skip or log the error."""
+    if _first_refusal:
+        return
+    _first_refusal.append(text := "\n".join([str(error), *map(str, getattr(error, "__notes__", ()))]))
+    traceback = error.__traceback__
+
+    def print_if_unread() -> None:  # the program may be waiting for what the call would have done
+        if error.__traceback__ is traceback:
+            print(f"zmesh: a call of a pool has failed, and its result has not been read: {text}", file=sys.stderr)
+
+    timer = threading.Timer(UNREAD_S, print_if_unread)
+    timer.daemon = True
+    with contextlib.suppress(RuntimeError):  # the program is exiting
+        timer.start()
+
+
+@atexit.register
+def _fail_if_refused() -> None:
+    if _first_refusal and not (ended_by_error() or hasattr(sys, "ps1")):
+        print(f"zmesh: a call of a pool could not use a file: {_first_refusal[0]}", file=sys.stderr)
+        fail_at_exit()
+
+
+os.register_at_fork(after_in_child=_first_refusal.clear)
 
 
 class Future(futures.Future[Any]):

@@ -41,6 +41,20 @@ class Table:
             below = above
         return Zone.OWN, ""
 
+    def hidden_spellings(self, path: str) -> list[str]:
+        """Return the paths that would mean this host's own files in place of a hidden entry of the user's home.
+
+        There are none if the entry is shared, is declared to be each host's own, or holds something of that kind.
+        """
+        if not is_below(path, home := self._all_homes[0]):
+            return []
+        spellings = [other + path[len(home) :] for other in dict.fromkeys(self._all_homes)]
+        for spelling in spellings:
+            _, decisive = self.find(spelling)
+            if decisive in self.zones or not decisive or any(is_below(other, spelling) for other in self.zones):
+                return []
+        return spellings
+
     def is_hidden(self, path: str) -> bool:
         """Return whether a path is a hidden entry of the home directory, which means this host's."""
         directory, name = os.path.split(path)
@@ -75,13 +89,18 @@ class Zones(Table):
         same = [point for point, source in fence.network.items() if sources.get(point) == source]
         kept = [path for path in _environment(home) if not share.contains(path)]
         super().__init__(dict.fromkeys([*self.own, *same, *kept], Zone.OWN), [fence.home, *self.homes])
-        for path in shared:
+        self._mark_shared(share, lacking)
+        self._mark_fenced(exempt={*same, *fence.per_host, *shared})
+
+    def _mark_shared(self, share: Share, lacking: Sequence[str]) -> None:
+        for path in (*share.roots, *share.aliases):
             real = share.aliases.get(path, path)
             is_here = not any(is_below(real, root) for root in lacking) and os.path.exists(path)
             self.zones |= dict.fromkeys(self.spellings(path), Zone.SHARED)
             self.zones[path] = Zone.OWN if is_here else Zone.SHARED
-        exempt = {*same, *fence.per_host, *shared}
-        for top in *fence.tops, *self.homes:
+
+    def _mark_fenced(self, exempt: set[str]) -> None:
+        for top in *self.fence.tops, *self.homes:
             if exempt.isdisjoint(ancestors(top)) and exempt.isdisjoint(ancestors(self.original(top))):
                 self.zones.setdefault(top, Zone.FENCED)
 

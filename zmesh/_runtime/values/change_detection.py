@@ -53,6 +53,7 @@ class _UserModules:
         self.reimport_counts: dict[str, int] = {}
         # The latest version received for each edited module, so that a worker reloads the module once per version.
         self.versions: dict[str, int] = {}
+        self.fetch_sources: Callable[[], None] | None = None  # see `before_reloads`
 
 
 _surroundings = _Surroundings()
@@ -293,13 +294,18 @@ def edited_modules() -> dict[str, int]:
         spec = getattr(sys.modules.get(name), "__spec__", known)
         if spec is not known:
             _modules.specs[name], _modules.reimport_counts[name] = spec, _modules.reimport_counts.get(name, 0) + 1
-    edited = (notebook.edited_unimported() if _modules.in_notebook else {}) | _modules.reimport_counts
-    for name in list(_modules.specs) if _modules.in_notebook else ():
+    edited = _edited_in_notebook() if _modules.in_notebook else _modules.reimport_counts
+    return edited | _modules.versions  # a worker also forwards the versions that it received
+
+
+def _edited_in_notebook() -> dict[str, int]:
+    edited = notebook.edited_unimported() | _modules.reimport_counts
+    for name in list(_modules.specs):
         with contextlib.suppress(OSError):
             mtime_ns = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
             if _modules.mtimes.setdefault(name, mtime_ns) != mtime_ns:
                 edited[name] = mtime_ns + _modules.reimport_counts.get(name, 0)
-    return edited | _modules.versions  # a worker also forwards the versions that it received
+    return edited
 
 
 def _file_of(name: str, module: Any) -> str:
@@ -324,8 +330,15 @@ def mark_reloaded(modules: dict[str, int]) -> None:
     _modules.versions.update(modules)
 
 
+def before_reloads(fetch_sources: Callable[[], None]) -> None:
+    """In a worker, register what gets the edited source of the program's modules to this host."""
+    _modules.fetch_sources = fetch_sources
+
+
 def reload_edited(modules: dict[str, int]) -> None:
     """In a worker, reload the modules of which `edited_modules` has returned other versions in the program."""
+    if _modules.fetch_sources is not None and not modules.items() <= _modules.versions.items():
+        _modules.fetch_sources()
     for name, version in modules.items():
         if _modules.versions.get(name) != version:
             _modules.versions[name] = version
