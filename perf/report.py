@@ -38,7 +38,7 @@ HEADLINES = (
     "Task round trip, µs",
     "No-op tasks/s",
     "Actor calls/s",
-    "Overhead in small programs on one host, geometric mean of relative times",
+    "50 steps of gradient descent on 4 shards, ms",
     "Broadcast 15 MB, s",
     "One array of 500 MB, s",
     "Share 64 MB with 8 tasks, ms",
