@@ -1110,3 +1110,17 @@ def test_delayed_calls_stay_in_threads_if_they_could_notice(run):
         print(dask.delayed(sum)([dask.delayed(square)(x) for x in range(3)]).compute())
         """
     assert last_line_of(run, program).endswith("calls went to 1 host")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", ["", "pandas.set_option('display.precision', 2)"])
+def test_data_frames_leave_the_threads_unless_pandas_has_other_options(run, setting):
+    pytest.importorskip("dask.dataframe")
+    program = f"""
+        import dask.dataframe, pandas
+        {setting}
+        frame = dask.dataframe.from_pandas(pandas.DataFrame({{"a": range(100), "b": [1, 2] * 50}}), npartitions=4)
+        print(frame.groupby("b").a.sum().compute().tolist())
+        print(frame.map_partitions(lambda part: part.a + 1).sum().compute())
+        """
+    assert ("stayed local" in last_line_of(run, program)) is bool(setting)

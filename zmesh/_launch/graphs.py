@@ -31,6 +31,7 @@ _OF_DATA = ("builtins", "collections", "numpy", "pandas", "scipy", "xarray")  # 
 _SETTINGS = (str, int, float, types.NoneType, os.PathLike, tuple, list, dict)  # unlike the entries of most caches
 # The names of classes that have no state, for the purpose of a graph.
 _STATELESS = ("Logger", "RootLogger", "_ArrayFunctionDispatcher", "_BroadcastTrick", "methodcaller", "slice", "ufunc")
+_USE_PROCESSES = 'if no task modifies it, pass scheduler="processes"'
 _CODE = (types.FunctionType, types.ModuleType, type)
 _IGNORED_OPTIONS = {"dashboard_address", "name", "processes", "silence_logs"}
 
@@ -51,6 +52,8 @@ def compute(original: Any, is_threaded: bool, dsk: Any, keys: Any, **options: An
         has_own_code = any(map(imports.is_own, route.modules))
         if "xarray" in packages and has_own_code:
             packages.add("xarray.core.options")  # its own tasks get their options when the graph is built
+        if "pandas" in packages and _has_default_pandas_options():
+            packages.remove("pandas")
         _check_settings(packages - _OF_DASK)
         hidden.check_compiled(packages | hidden.packages_of(filter(imports.is_own, route.modules - {"__main__"})))
         if is_threaded:
@@ -100,6 +103,14 @@ def _data_in(node: Any) -> Iterator[Any]:
             yield from _data_in(part)
 
 
+def _has_default_pandas_options() -> bool:
+    """Importing `dask.dataframe` switches numexpr off, which changes no result."""
+    config = sys.modules["pandas._config.config"]
+    options = config._registered_options.keys() - {"compute.use_numexpr"}
+    values = {name: functools.reduce(dict.__getitem__, name.split("."), config._global_config) for name in options}
+    return all(value == config._registered_options[name].defval for name, value in values.items())
+
+
 def _check_settings(packages: set[str]) -> None:
     """Raise StaysLocal if the program has put data into these packages or modules, which tasks would import again."""
     hidden.check_standard_library()
@@ -129,7 +140,7 @@ def _check_isolation(definitions: list[Any]) -> None:
         }
         for name, value in used.items():
             if not _is_stateless(value):
-                raise StaysLocal(f"its threads share the variable `{name}` with the program")
+                raise StaysLocal(f"its threads share the variable `{name}` with the program: {_USE_PROCESSES}")
             if isinstance(value, _CODE) and value not in definitions:
                 definitions.append(value)
         if names := assigned_names(code):
@@ -171,7 +182,7 @@ def _check_delayed(calls: Iterable[list[Any]]) -> None:
     for values in calls:
         for value in values:
             if not _is_stateless(value):
-                raise StaysLocal(f"its threads share a `{type(value).__name__}` with the program")
+                raise StaysLocal(f"its threads share a `{type(value).__name__}` with the program: {_USE_PROCESSES}")
 
 
 def _constants_in(task: Any, graph: MutableMapping[Any, Any]) -> Iterator[Any]:

@@ -161,7 +161,6 @@ class Route:
                 is_own and any(map(_is_of_tempfile, imports.globals_of(module).values()))
             )
             if has_files and _differs_on_hosts("/tmp"):  # a call may return the name of one
-                raise StaysLocal(
-                    f"its calls use tempfile: if their files may stay on the hosts, set {PER_HOST_VARIABLE}=/tmp"
-                )
+                use = f"`{module}` imports" if is_own else "its calls use"
+                raise StaysLocal(f"{use} tempfile: if such files may stay on the hosts, set {PER_HOST_VARIABLE}=/tmp")
         return bool(probe.uses_script)

@@ -113,7 +113,7 @@ def _refusing(events: set[str], log_files: list[str]) -> Iterator[None]:
     finally:
         is_active, sys.dont_write_bytecode = False, dont_write_bytecode
         if effects:  # the script may have ignored the error
-            raise RuntimeError(f"each worker would repeat {effects[0]}")
+            raise RuntimeError(f'each worker would repeat {effects[0]}: do that under `if __name__ == "__main__":`')
 
 
 def _has_effect(event: str, args: tuple[Any, ...], events: set[str]) -> bool:
