@@ -40,7 +40,7 @@ def note(data: bytes, end: int = VALUE_BYTES_MAX) -> None:
 
 
 def _is_of_hosts(path: str) -> bool:
-    """What the environment names is the setting of a tool, and reaches calls that are given the whole environment."""
+    """Return whether each host has its own: a known cache, or a path in the environment, which calls may be given."""
     if os.path.basename(path).strip(".") in _OF_HOSTS or not os.path.basename(path).strip("."):
         return True
     settings = [*os.environ.values(), sys.prefix, sys.base_prefix, *map(str, sys.path)]

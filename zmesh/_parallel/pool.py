@@ -130,7 +130,7 @@ class IMapIterator:
         # Futures in the order in which `next` returns their results, and None behind the last.
         self._futures: queue.SimpleQueue[ItemFuture[Any] | None] = queue.SimpleQueue()
         self._head: ItemFuture[Any] | None = None  # it was not ready at a timeout
-        self._completions = Completions(Refusals())  # `Pool` replaces those with its own
+        self._completions = Completions(Refusals())  # `Pool` puts its own Refusals there
         self._reading = threading.Lock()
 
     def __iter__(self) -> "IMapIterator":

@@ -52,7 +52,7 @@ class DefaultModelConfig:
 
 
 class ConfigBase(Mapping[str, Any]):
-    """The options and builder methods of `AlgorithmConfig`, which adds the means to train."""
+    """The options and builder methods of `AlgorithmConfig`, which adds `build_algo`."""
 
     name: ClassVar[str]
     known: ClassVar[dict[str, Option]]

@@ -187,7 +187,7 @@ class JobEnvironment:
         path, programs = own.get(b"PATH", os.fsencode(os.defpath)), os.fsencode(os.path.dirname(sys.executable))
         if self.finds_own_python and programs not in path.split(b":"):  # a node that ssh has started has a bare PATH
             own[b"PATH"] = programs + b":" + path
-        # To a script, `$TMPDIR/x` would otherwise be `/x`. A directory of its own cannot be replaced by this host's.
+        # To a script, `$TMPDIR/x` would otherwise be `/x`. A custom TMPDIR is not replaced.
         if _is_of_system(self.environment.get(b"TMPDIR", b"")):
             own.setdefault(b"TMPDIR", os.fsencode(self.scratch))
         carried = {name: self.environment[name] for name in self.carried if name in self.environment}

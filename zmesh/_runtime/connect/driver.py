@@ -175,7 +175,7 @@ class DriverSession(Session):
             raise MeshError(
                 f"shared files were left incomplete when workers exited: {'; '.join(self.core.lost_writes)}"
             )
-        if self.unseen.refused and not ended_by_error():
+        if self.unseen.refused and not (ended_by_error() or hasattr(sys, "ps1")):
             raise MeshError(f"{self.unseen.refused} could not use a file, and the program never read that error")
 
     def _disconnect(self) -> None:

@@ -199,7 +199,7 @@ def state_of(top: str, layout: Layout, path: str, *, is_listed: bool) -> State:
 
 def _stamp(status: os.stat_result) -> list[int]:
     """A file that has been copied or moved into place may have the size and modification time of the last one."""
-    return [status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino]
+    return [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
 
 
 def _digest_of_names(names: Iterable[str]) -> str:

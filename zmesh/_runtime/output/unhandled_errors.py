@@ -21,7 +21,7 @@ class UnhandledErrorReport:
         log: Prints or logs a message.
 
     Attributes:
-        refused: The name of a function among them to which zmesh has refused a file, or "".
+        refused: The name of a function with an unread error to which zmesh has refused a file, or "".
     """
 
     def __init__(self, log: Callable[[str], None]) -> None:

@@ -240,8 +240,8 @@ class Shared:
                 for spelling in self._zones.hidden_spellings(path)
             }
             if hidden != self._hidden:
-                self._hidden = hidden
                 self._start_guard().tell("hidden", hidden)
+                self._hidden = hidden
 
     def contains(self, path: str) -> bool:
         """Return whether a path of this host is in a shared directory."""

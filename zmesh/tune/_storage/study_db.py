@@ -553,7 +553,7 @@ class StudyDB:
     def _store_checkpoints(
         self, trial: Trial, checkpoints: list[tuple[Checkpoint, int]], folder: str
     ) -> tuple[list[tuple[str | None, int, int, float]], list[tuple[str, bytes]], Exception | None]:
-        """Write those that are new. Return the rows that record them and their files, and the gravest error."""
+        """Write those that are new. Return the rows that record them and their files, and any error, OSError first."""
         paths = self._checkpoint_paths[trial.number]
         changes: list[tuple[str | None, int, int, float]] = []
         listings: list[tuple[str, bytes]] = []

@@ -551,7 +551,7 @@ def _select_files(
 
 
 def _visible_files(paths: Iterable[str], root: str) -> tuple[list[str], list[str]]:
-    """Sort the files that are neither hidden nor markers. Return apart those with a name below `root` like `_name`."""
+    """Return the sorted files that are neither hidden nor markers: the ordinary ones, and those named like `_name`."""
     plain: list[str] = []
     private: list[str] = []
     prefix = os.path.join(root, "")
