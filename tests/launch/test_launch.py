@@ -626,6 +626,19 @@ def test_a_forked_pool_stays_here_if_importing_a_module_again_would_matter(run, 
 
 
 @pytest.mark.slow
+def test_a_pool_stays_here_if_compiled_code_truncates_a_shared_file(run, tmp_path_factory):
+    shared = tmp_path_factory.mktemp("shared")
+    program = f"""
+        import ctypes
+        ctypes.CDLL(None).creat(b"{shared}/log", 0o600)
+        if __name__ == "__main__":
+            with Pool(2) as pool:
+                pool.map(square, [2])
+        """
+    assert f"each worker would write {shared}/log" in run(program, ZMESH, "launch", ZMESH_SHARE=str(shared)).stderr
+
+
+@pytest.mark.slow
 def test_a_later_function_gets_the_originals_value_of_a_random_global(run):
     program = """
         NOISE = os.urandom(9)

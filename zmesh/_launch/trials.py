@@ -6,6 +6,7 @@ import itertools
 import logging
 import multiprocessing
 import os
+import sys
 import traceback
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -13,11 +14,12 @@ from typing import Any
 from zmesh._api import internal
 from zmesh._launch import imports, script
 from zmesh._launch.routes import StaysLocal
+from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._parallel.executor import Executor
 from zmesh._runtime.program import loggers
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-FILES_MAX = 10_000  # that are watched during an import
+FILES_MAX = 10_000  # in each directory that is watched during an import
 _problems: dict[tuple[str, ...], str] = {}  # by the modules that have been tried
 
 
@@ -79,9 +81,16 @@ def log_files() -> list[str]:
 
 
 def project_files() -> dict[str, tuple[int, int]]:
-    """Return the modification times and sizes of the visible files in the working directory, nearest first."""
+    """Return the modification times and sizes of the files in the working directory and the shared ones."""
+    named = map(os.path.expanduser, os.environ.get(SHARE_VARIABLE, "").split(os.pathsep))
+    others = {os.path.abspath(path) for path in (sys.path[0], *named) if path} - {os.getcwd()}
+    return {path: status for top in (*others, os.curdir) for path, status in _files_in(top).items()}
+
+
+def _files_in(top: str) -> dict[str, tuple[int, int]]:
+    """Return those of the visible files in one directory, nearest first."""
     files: dict[str, tuple[int, int]] = {}
-    directories = [os.curdir]
+    directories = [top]
     for directory in directories:
         with contextlib.suppress(OSError), os.scandir(directory) as entries:
             for entry in itertools.islice(entries, max(0, FILES_MAX - len(files) - len(directories))):
