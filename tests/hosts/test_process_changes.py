@@ -60,9 +60,9 @@ def test_the_page_lists_every_change_of_a_process():
     assert not unlisted, "\n".join(map(str, sorted(unlisted.items())))
 
 
-def test_no_audit_hook_is_added():
+def test_only_launched_workers_get_an_audit_hook():
     """Python offers no way to list them, so this reads the source."""
     root = pathlib.Path(__file__).parents[2]
     sources = [*root.glob("zmesh/**/*.py"), *root.glob("cli/**/*.py")]
     assert sources
-    assert [path for path in sources if "addaudithook" in path.read_text()] == []
+    assert [path for path in sources if "addaudithook" in path.read_text()] == [root / "zmesh/_launch/script.py"]
