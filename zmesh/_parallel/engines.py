@@ -1,6 +1,7 @@
 """Chooses between forked workers and actors for the calls of a pool."""
 
 import contextlib
+import functools
 import os
 import threading
 import weakref
@@ -15,6 +16,7 @@ from zmesh._parallel.engine import Engine
 from zmesh._parallel.forked import safety
 from zmesh._parallel.forked.capturing import Code
 from zmesh._parallel.forked.variables import Unsupported
+from zmesh._parallel.forked.worker import refuse
 from zmesh._parallel.forked.workers import ForkedWorkers
 from zmesh._runtime.values.change_detection import user_modules
 from zmesh._system.cgroups import usable_cpus
@@ -50,7 +52,7 @@ class Engines:
     """The engines of one pool. Thread-safe.
 
     A pool forks its workers if it can. From the first call that they cannot run, or once the program uses the mesh,
-    all further calls go to actors.
+    all further calls go to actors, unless the program could notice that its workers have been replaced.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -59,6 +61,7 @@ class Engines:
         self._forked: Engine | None = None
         self._actors: Engine | None = None
         self._size = settings.max_workers
+        self._has_calls = False
         self.is_closed = self.is_killed = False
         self._pid = os.getpid()
         if settings.options or not (settings.inherits and safety.is_alone()):
@@ -87,6 +90,12 @@ class Engines:
         """How many times as long as usual a batch may take, in order to hide a remote client's round trip."""
         return 1.0 if self._actors is None else self._actors.dispatcher.stall_s / STALL_S
 
+    @property
+    def _keeps_forked(self) -> bool:
+        """Whether calls may depend on what earlier ones have left in a worker, or on one run of the initializer."""
+        is_stateful = self._size == 1 or self._settings.initializer is not None
+        return is_stateful and self._has_calls and self._actors is None
+
     def workers_expected(self) -> int:
         """Return the number of workers among which to divide work, including those that autoscaling may add."""
         if self._actors is None or self._settings.max_workers is not None:
@@ -114,14 +123,16 @@ class Engines:
         self._check_open()
         if self._pid != os.getpid():
             raise RuntimeError("a pool works only in the process that created it: create another one here")
-        if self._actors is None and not safety.uses_mesh():
+        if self._actors is None and (not safety.uses_mesh() or self._keeps_forked):
             try:
                 if self._forked is not None:
                     return self._forked.workers.capture(function)
                 if (captured := self._capture_and_fork(function)) is not None:
                     return captured
-            except Unsupported:
-                pass
+            except Unsupported as error:
+                has_lost_workers = isinstance(error.__cause__, EOFError | ConnectionError)
+                if self._forked is not None and self._keeps_forked and not has_lost_workers:
+                    return self._forked.workers.capture(functools.partial(refuse, str(error)))
         return self._use_actors().workers.capture(function)
 
     def capture_for_items(
@@ -132,7 +143,7 @@ class Engines:
 
         def current() -> Captured:
             nonlocal captured
-            if type(captured.code) is Code and safety.uses_mesh():  # the items may be refs from now on
+            if type(captured.code) is Code and safety.uses_mesh() and not self._keeps_forked:  # items may be refs
                 captured = self.capture(function).for_inputs(*inputs)
             return captured
 
@@ -149,6 +160,7 @@ class Engines:
         engine = self.of(calls[0].function)
         for call in calls:
             engine.workers.on_submit(call)
+        self._has_calls = True
         engine.add(calls)
 
     def close(self, *, cancel_futures: bool) -> None:

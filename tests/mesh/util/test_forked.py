@@ -123,13 +123,38 @@ def test_a_program_that_cannot_be_forked_gets_actors(run, hazard):
 def test_a_pool_goes_on_with_actors_once_it_gets_refs(run):
     script = """
         import zmesh
-        with Executor(1) as executor, Executor(2) as two, Pool(1) as pool:
+        with Executor(2) as executor, Executor(2) as two, Pool(2) as pool, Pool(1, abs, [0]) as unused:
             waiting = two.submit(wait_for, "stop")
-            executor.submit(lambda: time.sleep(0.3) or touch("first"))
+            for _ in range(2):
+                executor.submit(lambda: time.sleep(0.3) or touch("first"))
             assert pool.apply(abs, [-1]) == 1 and has_forked()
             assert list(pool.imap(abs, (zmesh.put(-n) if n else 0 for n in range(3)))) == [0, 1, 2]
             assert executor.submit(os.path.exists, zmesh.put("first")).result()
             assert two.submit(touch, "stop").result() is waiting.result() is None
+            assert unused.apply(abs, [zmesh.put(-1)]) == 1
+    """
+    run(script, forks=False)
+
+
+@pytest.mark.parametrize("arguments", ["1", "2, initializer=seen.append, initargs=[0]"])
+def test_a_pool_keeps_workers_with_state_when_the_program_begins_to_use_the_mesh(run, arguments):
+    script = f"""
+        import zmesh
+        seen = []
+        def count(_=None):
+            seen.append(0)
+            return os.getpid(), len(seen)
+        with Pool({arguments}) as pool:
+            counts = [pool.apply(count)]
+            ref = zmesh.put(1)
+            class Later: ...
+            def later(*_):
+                return Later()
+            for call in (pool.apply, abs, [ref]), (pool.apply, later), (pool.map, later, [1, 2]):
+                assert "call zmesh.init() before" in str(raised(*call)), raised(*call)
+            counts += [*pool.imap(count, range(9)), *pool.map(count, range(9))]
+        assert len({{pid for pid, _ in counts}}) <= pool.size and len(set(counts)) == 19
+        assert any(pid == counts[0][0] for pid, _ in counts[1:])
     """
     run(script, forks=False)
 

@@ -5,4 +5,5 @@ have the program's imports and variables without a pickle. It also keeps the old
 variables are compared (variables.py), so that a call still sees them as they were when it was submitted.
 
 A program that cannot be forked safely (safety.py), or that begins to use the rest of zmesh, gets actors instead.
+See engines.py for a pool that has already run calls.
 """

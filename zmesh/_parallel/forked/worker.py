@@ -167,6 +167,14 @@ class ForkedWorker:
             self._socket.sendall(message(data))
 
 
+def refuse(reason: str, /, *_: object, **__: object) -> None:
+    """Stand for a callable that the workers of a pool cannot be given."""
+    raise SerializationError(
+        f"the pool's forked workers cannot run this callable ({reason}). Define it before the pool's first call, or "
+        "call zmesh.init() before you create the pool"
+    )
+
+
 def unpicklable(value: Any, what: str, error: BaseException) -> BaseException:
     """Return the error for a value that could not be pickled, which names the part at fault."""
     if not isinstance(error, Exception):
