@@ -580,7 +580,7 @@ AT_THE_TOP = {  # {a part of the reason: what the top of the script does, and wh
     "would repeat open('log')": ("open('log', 'w').close()", "with open('log', 'a') as log: log.write('x')"),
     "would repeat open('trace')": ("open('trace', 'a').write('x')", "pass"),
     "would repeat os.system": ("os.system(': > log')", "with open('log', 'a') as log: log.write('x')"),
-    "would write ./log": (
+    "each worker would write": (
         "import ctypes; ctypes.CDLL(None).creat(b'log', 0o600)",
         "with open('log', 'a') as log: log.write('x')",
     ),
@@ -630,12 +630,30 @@ def test_a_pool_stays_here_if_compiled_code_truncates_a_shared_file(run, tmp_pat
     shared = tmp_path_factory.mktemp("shared")
     program = f"""
         import ctypes
-        ctypes.CDLL(None).creat(b"{shared}/log", 0o600)
+        ctypes.CDLL(None).creat(b"{shared}/a/b/log", 0o600)
         if __name__ == "__main__":
             with Pool(2) as pool:
                 pool.map(square, [2])
         """
-    assert f"each worker would write {shared}/log" in run(program, ZMESH, "launch", ZMESH_SHARE=str(shared)).stderr
+    (shared / "a/b").mkdir(parents=True)
+    for number in range(11_000):
+        (shared / str(number)).touch()
+    assert f"each worker would write {shared}/a/b/log" in run(program, ZMESH, "launch", ZMESH_SHARE=str(shared)).stderr
+
+
+@pytest.mark.slow
+def test_the_trial_of_a_module_does_not_let_compiled_code_empty_the_programs_file(run, tmp_path):
+    (tmp_path / "own.py").write_text("import ctypes\nctypes.CDLL(None).creat(b'log', 0o600)\ndef work(n): return n")
+    program = """
+        os.environ["ZMESH_STATELESS"] = "ctypes"
+        import own
+        with open("log", "w") as log:
+            log.write("kept")
+        del log
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.map(own.work, range(2)), open("log").read())
+        """
+    assert "each worker would write" in last_line_of(run, program)
 
 
 @pytest.mark.slow

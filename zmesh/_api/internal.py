@@ -24,6 +24,7 @@ from zmesh._api.shares import is_in_snapshot as is_in_snapshot
 from zmesh._api.shares import is_named as is_named
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate
+from zmesh._api.shares import read_only as read_only
 from zmesh._api.shares import repeatable_changes as repeatable_changes
 from zmesh._core.object_values import node_of
 from zmesh._core.output.lines import DASK_TASK as DASK_TASK

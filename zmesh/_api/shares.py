@@ -51,6 +51,11 @@ def repeatable_changes() -> AbstractContextManager[None]:
     return shared.repeatable()
 
 
+def read_only(exceptions: list[str]) -> AbstractContextManager[None]:
+    """Return a context in which the running task fails if it tries to write to another of the user's files."""
+    return shared.read_only(exceptions)
+
+
 def has_changed_input(handle: "ObjectRef[Any] | ObjectRefGenerator") -> bool:
     """Return whether a task of this process has changed a shared file that it reads, and so must not be repeated."""
     task = handle._task if hasattr(handle, "_task") else handle._entry

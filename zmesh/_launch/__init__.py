@@ -7,7 +7,8 @@ patches.py then modifies the pool classes in place as they are imported, so that
 A pool is still created as usual, with idle local workers that hold what a fork inherits. Its *route* (routes.py)
 decides before each submission whether the calls go to a pool in the mesh instead. Once one stays local, all later ones
 do. Workers in the mesh get the state of the local ones: forks.py copies the program's, and spawns.py has them import
-the script. trials.py checks that they may repeat such imports. report.py prints the outcome at exit.
+the script. trials.py checks that they may repeat such imports, in a worker that cannot write. report.py prints the
+outcome at exit.
 """
 
 import os

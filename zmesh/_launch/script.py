@@ -17,9 +17,10 @@ import pickle
 import random
 import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from zmesh._api import internal
 from zmesh._base.user_modules import is_user_file
 from zmesh._launch import digests, imports
 from zmesh._launch.digests import Name
@@ -84,6 +85,12 @@ def load(script: Script) -> list[Name]:
             values.pop(name, None)
         differing.append((module, name))
     return differing
+
+
+def call_without_writing(function: Callable[[], Any], log_files: list[str]) -> Any:
+    """Call a function, and fail the task if it tries to write to another file. Audit hooks miss compiled code."""
+    with internal.read_only(log_files):
+        return function()
 
 
 def try_modules(names: list[str], log_files: list[str]) -> None:

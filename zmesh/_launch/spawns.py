@@ -21,27 +21,19 @@ from zmesh._runtime.program import loggers
 from zmesh._runtime.values.importability import is_bound
 
 COPY_BYTES_MAX = 1 << 20
-# By start method and working directory: the result of `script.load` in a trial, or why that has failed.
-_outcomes: dict[tuple[str, str], list[Name] | str] = {}
 
 
 class Spawn:
     """Like `Fork`, for `spawn` and `forkserver`."""
 
     def __init__(self, context: Any, start: Any) -> None:
-        key = context.get_start_method(), os.getcwd()
         trials.check_unedited(imports.own_modules())
-        files = {} if key in _outcomes else trials.project_files()
         self._script, logs = _examine(context)
         self._start = start._replace(logging=logs)
-        if self._script is not None and key not in _outcomes:
-            try:
-                _outcomes[key] = trials.run("the script", self._start._replace(script=self._script).try_script, files)
-            except StaysLocal as reason:
-                _outcomes[key] = str(reason)
-        if isinstance(outcome := _outcomes.get(key, []), str):
-            raise StaysLocal(outcome)
-        self._differing = outcome
+        self._differing: list[Name] = []
+        if self._script is not None:
+            key, trial = (context.get_start_method(), os.getcwd()), self._start._replace(script=self._script).try_script
+            self._differing = trials.run(key, "the script", trial, self._script.log_files)
         # A pool in the mesh passes nothing on to spawned workers. Without a script, definitions travel by value.
         self.context = types.SimpleNamespace(get_start_method=lambda **_: "spawn", zmesh_has_script=bool(self._script))
 

@@ -178,6 +178,32 @@ def test_a_hidden_directory_that_a_call_names_is_the_programs(site, number, nami
         assert site.path(0, f"{HOME}/{name}/out").exists()
 
 
+def test_results_have_the_programs_paths(site):
+    program = """
+        import numpy, pandas, helper
+        from zmesh.util.multiprocessing import Pool
+        def paths():
+            many = {os.path.abspath(f"\\udcff-{n}"): n for n in range(5000)}
+            return os.getcwd(), Path("in").resolve().parent, Path(helper.__file__), f"see {os.path.abspath('a')}.", many
+        @zmesh.remote(resources={"h1": 1}, num_cpus=0)
+        class Actor:
+            def each(self):
+                yield from paths()
+        for host in 1, 2:
+            assert on(host, paths) == paths() and on(host, os.getcwd) == os.getcwd()
+            assert on(host, lambda: read(on(host, os.path.abspath, "in"))) == "x"
+        assert tuple(map(zmesh.get, Actor.remote().each.remote())) == paths()
+        with Pool(2, options={"resources": {"h1": 0.1}}) as pool:
+            assert pool.map(os.path.abspath, "abc") == [os.path.abspath(name) for name in "abc"]
+        for column in numpy.array, lambda items: pandas.Series(items, dtype="string[pyarrow]"):
+            if LIMIT:
+                assert LIMIT in error_on(1, lambda: column([os.getcwd()]))
+            else:
+                assert on(1, lambda: column([os.getcwd()]))[0] == os.getcwd()
+    """
+    finish(site.program(program.replace("LIMIT", repr(site.limit)), before="printf x >in; touch helper.py", share=""))
+
+
 def test_other_hidden_directories_stay_the_hosts(site):
     program = """
         def fill(*names):

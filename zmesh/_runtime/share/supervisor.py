@@ -139,6 +139,7 @@ class Supervisor:
         self._messages = msgpack.Unpacker(unicode_errors="surrogateescape")
         self._rules: Rules | None = None
         self._hidden: dict[str, str] = {}  # the note for each of the program's hidden entries of the home directory
+        self._protected: dict[str, bool] = {}  # whether writes are refused; the innermost entry around a path decides
         self._worker = 0
         self._is_runner = self._awaits_command = False  # a job's runner is not guarded, nor is its launcher
         self._exempt: Counter[int] = Counter()
@@ -190,6 +191,8 @@ class Supervisor:
                 self._rules.fence_files(*arguments)
             elif name == "hidden":
                 self._hidden = arguments[0]
+            elif name == "protect":
+                self._protected = arguments[0]
             elif name == "await_command":
                 self._is_runner = self._awaits_command = True
             elif name == "exempt":
@@ -212,6 +215,15 @@ class Supervisor:
             return ""
         return self._hidden.get(entry, "")
 
+    def _check_protected(self, path: str, use: Use) -> str:
+        """Hidden files and bytecode are caches, which any import may write."""
+        if not self._protected or use not in (Use.UPDATE, Use.CHANGE):
+            return ""
+        top = next(above for above in ancestors(path) if above in self._protected)
+        names = path.removeprefix(top).split(os.sep)
+        is_cache = any(name.startswith(".") or name == "__pycache__" for name in names)
+        return f"each worker would write {path}" if self._protected[top] and not is_cache else ""
+
     def _judge(self, thread: int, path: str, use: Use) -> int:
         rules = self._rules
         self._awaits_command = self._awaits_command and (path, use) != (_SHELL, Use.READ)
@@ -219,7 +231,7 @@ class Supervisor:
             return 0
         may_find_source = use is Use.RESOLVE or (use is Use.EXAMINE and path.endswith(".py"))
         use = Use.EXAMINE if use is Use.RESOLVE else use
-        if note := self._check_hidden(path, use):
+        if note := self._check_protected(path, use) or self._check_hidden(path, use):
             number = errno.EACCES
         elif rules is None:
             return 0

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.share.guard import Guard
 
 _STATUS_BYTES = 32 << 10
+_SCRATCH = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp")
 
 
 class Shared:
@@ -45,6 +46,7 @@ class Shared:
         is_mounted: Whether `finish_task` has anything to do.
         must_begin: Whether `begin_task` has.
         confirmed: The error, if any, for each ticket of `hand_over_task` whose writes have ended.
+        limit: Why this host does not have them at the program's paths, and the remedy.
     """
 
     def __init__(self) -> None:
@@ -59,6 +61,7 @@ class Shared:
         self._ticket = 0
         self.confirmed: dict[int, OSError | None] = {}
         self.substitutes: dict[str, str] = {}  # in a snapshot, for a working directory that is not shared
+        self.limit = ""
         self._has_view = False
         self._status = -1
         self._failure = -inf, 0, ""  # the latest error that fails tasks: (when it was read, number, note)
@@ -123,6 +126,7 @@ class Shared:
         rules = [unreachable, lacking, self._directories, self.view.limit or limit, limit, snapshots]
         if rules == self._rules:
             return
+        self.limit = self.view.limit or limit
         try:
             with self._guard_lock:
                 self._start_guard()
@@ -147,6 +151,24 @@ class Shared:
 
             self._guard, self.is_mounted = Guard(self._helper), True
         return self._guard
+
+    @contextlib.contextmanager
+    def read_only(self, exceptions: Sequence[str]) -> Iterator[None]:
+        """Within this block, a write to one of the user's files is refused and fails the task, even in compiled code.
+
+        Raises:
+            OSError: This host cannot do that.
+        """
+        with self._guard_lock:
+            guard = self._start_guard()
+        users = [os.getcwd(), sys.path[0], *map(self.locate, self.share.roots if self.share else ())]
+        others = [*_SCRATCH, os.environ.get("TMPDIR", "/tmp"), sys.prefix, *self._directories, *exceptions]
+        given = {os.sep: True} | dict.fromkeys(users, True) | dict.fromkeys(others, False)
+        guard.tell("protect", given | {os.path.realpath(path): value for path, value in given.items()})
+        try:
+            yield
+        finally:
+            guard.tell("protect", {})
 
     def guard_command(self, rules: Mapping[str, Any]) -> "Guard":
         """In the runner of a job, guard its command, but not this process; see files/jobs/fencing.py.
