@@ -642,16 +642,18 @@ def test_a_pool_stays_here_if_compiled_code_truncates_a_shared_file(run, tmp_pat
 
 
 @pytest.mark.slow
-def test_the_trial_of_a_module_does_not_let_compiled_code_empty_the_programs_file(run, tmp_path):
-    (tmp_path / "own.py").write_text("import ctypes\nctypes.CDLL(None).creat(b'log', 0o600)\ndef work(n): return n")
-    program = """
+@pytest.mark.parametrize("name", ["log", ".log"])
+def test_the_trial_of_a_module_does_not_let_compiled_code_empty_the_programs_file(run, tmp_path, name):
+    (tmp_path / "own.py").write_text(f"import ctypes\nctypes.CDLL(None).creat(b'{name}', 0o600)\ndef work(n): return n")
+    program = f"""
+        os.environ["TMPDIR"] = os.getcwd()
         os.environ["ZMESH_STATELESS"] = "ctypes"
         import own
-        with open("log", "w") as log:
+        with open("{name}", "w") as log:
             log.write("kept")
         del log
         with mp.get_context("fork").Pool(2) as pool:
-            print(pool.map(own.work, range(2)), open("log").read())
+            print(pool.map(own.work, range(2)), open("{name}").read())
         """
     assert "each worker would write" in last_line_of(run, program)
 

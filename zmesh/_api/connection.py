@@ -34,6 +34,7 @@ _init_site = ""  # the file:line that called `init`
 _init_arguments: dict[str, Any] = {}  # its non-default arguments
 _is_for_jobs = False  # a job client has started the session, so `init` may replace it
 _is_pinned = False  # `init` and `shutdown` do nothing; see `keep`
+refusal = ""  # why this process must not start a session, if so
 
 
 @has_ray_attributes("dashboard_url", "disconnect")
@@ -254,6 +255,8 @@ def _start_session(
 ) -> None:
     """Start the session from the non-default arguments of `init`. The caller holds the lock."""
     global _session, _pid, _init_site, _init_arguments, _is_for_jobs
+    if refusal:
+        raise ConfigError(refusal)
     if _session is not None and _has_own_session() and _session.lost:  # its node has died
         _session.shutdown()
         _session = None

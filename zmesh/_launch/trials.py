@@ -12,6 +12,7 @@ from typing import Any
 from zmesh._api import internal
 from zmesh._launch import imports, script
 from zmesh._launch.routes import StaysLocal
+from zmesh._parallel.actors import proxy
 from zmesh._parallel.executor import Executor
 from zmesh._runtime.program import loggers
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -43,10 +44,12 @@ def _call_elsewhere(function: Callable[[], Any]) -> Any:
     options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}
     executor = Executor(1, multiprocessing.get_context("spawn"), options=options)
     executor._settings.refusals.fails_program = False
+    used_hosts = set(proxy.used_hosts)
     try:
         return executor.submit(function).result()
     finally:
         executor.kill_workers()
+        proxy.used_hosts.difference_update({node} - used_hosts)  # the last line counts only the program's calls
 
 
 def check_modules(used: Iterable[str]) -> None:

@@ -213,6 +213,8 @@ class Memo:
         started_s = monotonic()
         value = self._function(*args, **kwargs)
         shared.finish_task(started_s, is_over=False)  # a result that this rejects must not be cached
+        if shared.view.moved:  # a later program would not know this host's paths
+            value = serialization.with_program_paths(value, shared.prefixes())
         try:
             self._folder.write(file, value)
             shared.before_submission()  # which raises the error of a write that has not been waited for

@@ -93,7 +93,7 @@ class Engines:
     @property
     def _keeps_forked(self) -> bool:
         """Whether calls may depend on what earlier ones have left in a worker, or on one run of the initializer."""
-        is_stateful = self._size == 1 or self._settings.initializer is not None
+        is_stateful = self._settings.max_workers == 1 or self._settings.initializer is not None
         return is_stateful and self._has_calls and self._actors is None
 
     def workers_expected(self) -> int:

@@ -192,14 +192,26 @@ def test_results_have_the_programs_paths(site):
         for host in 1, 2:
             assert on(host, paths) == paths() and on(host, os.getcwd) == os.getcwd()
             assert on(host, lambda: read(on(host, os.path.abspath, "in"))) == "x"
+            there = call.options(resources={f"h{host}": 1}, num_cpus=0)
+            assert zmesh.get(there.remote(read, there.remote(os.path.abspath, "in"))) == "x"
+            assert zmesh.get(on(host, lambda: [zmesh.put(os.getcwd())])) == [os.getcwd()]
         assert tuple(map(zmesh.get, Actor.remote().each.remote())) == paths()
         with Pool(2, options={"resources": {"h1": 0.1}}) as pool:
             assert pool.map(os.path.abspath, "abc") == [os.path.abspath(name) for name in "abc"]
-        for column in numpy.array, lambda items: pandas.Series(items, dtype="string[pyarrow]"):
+        if LIMIT != "snapshot":
+            locate = zmesh.remote(memo="memo", resources={"h1": 1}, num_cpus=0)(lambda: os.path.abspath("in"))
+            assert zmesh.get(locate.remote()) == os.path.abspath("in")
+            assert not any(b"@share" in path.read_bytes() for path in Path("memo").rglob("*") if path.is_file())
+        assert on(1, numpy.array, ["a"] * 3).tolist() == ["a"] * 3
+        for column in (
+            lambda items: numpy.array(["a"] * 20_000 + items),
+            lambda items: numpy.array(items * 3)[::2],
+            lambda items: pandas.Series(items, dtype="string[pyarrow]").array,
+        ):
             if LIMIT:
                 assert LIMIT in error_on(1, lambda: column([os.getcwd()]))
             else:
-                assert on(1, lambda: column([os.getcwd()]))[0] == os.getcwd()
+                assert on(1, lambda: column([os.getcwd()]))[-1] == os.getcwd()
     """
     finish(site.program(program.replace("LIMIT", repr(site.limit)), before="printf x >in; touch helper.py", share=""))
 

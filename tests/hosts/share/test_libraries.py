@@ -3,6 +3,7 @@
 import pytest
 
 from tests.hosts.share.machines import finish
+from tests.mesh.util import cpython
 
 pytestmark = pytest.mark.slow
 
@@ -27,10 +28,10 @@ def test_cpython(lab, module, part):
         import re
         def start(n):
             os.mkdir(folder := os.path.abspath(f"{{socket.gethostname()}}-{{n}}"))
-            command = ["/usr/bin/python3", "-c", {SLICE!r}, "{module}"]
+            command = [sys.executable, "-c", {SLICE!r}, "{module}"]
             command += [str({part * PROCESSES} + n), "{PARTS[module] * PROCESSES}"]
             with open(f"report{{n}}", "w") as out:
-                variables = os.environ | {{"TMPDIR": folder}}
+                variables = os.environ | {{"TMPDIR": folder, "PYTHONPATH": {cpython.FOLDER!r}}}
                 return subprocess.Popen(command, cwd=folder, env=variables, stdout=out, stderr=out)
         def run():
             for process in [*map(start, range({PROCESSES}))]:

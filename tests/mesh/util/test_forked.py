@@ -150,7 +150,9 @@ def test_a_pool_keeps_workers_with_state_when_the_program_begins_to_use_the_mesh
             class Later: ...
             def later(*_):
                 return Later()
-            for call in (pool.apply, abs, [ref]), (pool.apply, later), (pool.map, later, [1, 2]):
+            def connects():
+                return zmesh.cluster_resources()
+            for call in (pool.apply, abs, [ref]), (pool.apply, later), (pool.map, later, [1]), (pool.apply, connects):
                 assert "call zmesh.init() before" in str(raised(*call)), raised(*call)
             counts += [*pool.imap(count, range(9)), *pool.map(count, range(9))]
         assert len({{pid for pid, _ in counts}}) <= pool.size and len(set(counts)) == 19

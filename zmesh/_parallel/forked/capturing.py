@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from zmesh._parallel.callables import CODES_MAX, Captured, Capturer, Pickled
+from zmesh._parallel.forked import safety
 from zmesh._parallel.forked.pickling import Pickler, Shared, shared_function
 from zmesh._parallel.forked.variables import Needs, Slot, Unsupported, Update, Variables
 from zmesh._runtime.values.change_detection import edited_modules
@@ -16,11 +17,12 @@ INHERITED = Update(None)
 
 
 class Code(NamedTuple):
-    """What a worker needs before it can unpickle a callable."""
+    """What a worker needs before it can unpickle a callable, and whether the program has begun to use the mesh."""
 
     import_path: list[str]
     edited_modules: dict[str, int]
     update: Update
+    has_mesh: bool = False
 
 
 class _CallablePickler(Pickler):
@@ -121,9 +123,10 @@ class ForkCapturer(Capturer):
     def _code_with(self, update: Update) -> Code:
         """Return the previous object if nothing has changed."""
         edited = edited_modules() if len(self._shared.modules) > 1 else {}
-        code = self._code
-        if code.update is not update or code.import_path != sys.path or code.edited_modules != edited:
-            code = self._code = Code(list(sys.path), edited, update)
+        code, has_mesh = self._code, safety.uses_mesh()
+        is_same = code.update is update and code.import_path == sys.path and code.edited_modules == edited
+        if not is_same or code.has_mesh != has_mesh:
+            code = self._code = Code(list(sys.path), edited, update, has_mesh)
         return code
 
 

@@ -29,6 +29,7 @@ from zmesh.exceptions import SerializationError
 LOGGERS, CALLABLE, CALL, END = range(4)
 # The record of a call's outcome. That of an error holds its traceback and its pickle.
 RESULT, ERROR, BROKEN = range(3)
+_NO_MESH = "a worker that was forked cannot join the program's mesh; call zmesh.init() before you create the pool"
 
 
 class ForkedWorker:
@@ -115,7 +116,11 @@ class ForkedWorker:
         self._load_error = None
         try:
             if callable_data is not None:
-                (sys.path[:], edited, self._update), rest = pickle.loads(callable_data)
+                (sys.path[:], edited, self._update, has_mesh), rest = pickle.loads(callable_data)
+                if has_mesh:
+                    from zmesh._api import connection
+
+                    connection.refusal = _NO_MESH
                 self._restorer.receive(Pickled(rest, []))
                 reload_edited(edited)
             if of_arguments:

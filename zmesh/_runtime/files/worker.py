@@ -48,6 +48,7 @@ class WorkerFiles:
         self._layouts: dict[str, snapshots.Layout] = {}  # of the snapshots in use, by their directories
         self._limit = ""  # why there is a snapshot, and the remedies
         self._open: list[str] = []  # the files in them that tasks have left open, and may read again unseen
+        self._reported: dict[str, str] = {}  # the prefixes of paths that the driver knows; see values/host_paths.py
         self._job_id = b""
         self._share: Share | None = None  # for a detached actor, that of the program which has created it
         self.is_detached = False  # whether the job is that of detached actors, which outlive their driver
@@ -59,7 +60,7 @@ class WorkerFiles:
 
     def join(self, config: Mapping[str, Any], job_id: bytes) -> None:
         """Begin to work for a job."""
-        self._job_id = job_id
+        self._job_id, self._reported = job_id, {}
         self._share = Share(*config["share"]) if config.get("share") else None
         self.is_detached = config.get("driver", job_id) != job_id
 
@@ -71,6 +72,9 @@ class WorkerFiles:
             return
         if self._share is not None:
             self._enter_snapshot(self._share, options)
+        if not self.is_detached and (prefixes := shared.prefixes()) and prefixes != self._reported:
+            self._ask_driver("prefixes", prefixes)
+            self._reported = prefixes
         digest, oid, index = options["code"]
         self._program.use_code(self.unpacked(digest, oid), index)
 

@@ -18,7 +18,7 @@ from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import change_detection, importability
+from zmesh._runtime.values import change_detection, host_paths, importability
 from zmesh._wire.messages import FilesRequest
 from zmesh._wire.specs import SpecOptions
 from zmesh.exceptions import RuntimeEnvError
@@ -268,6 +268,9 @@ class Environments:
         """In a driver, answer a FilesRequest."""
         if kind == "compare":
             return self._files().compare(value)
+        if kind == "prefixes":
+            host_paths.reported = host_paths.reported | value  # other threads may be reading it
+            return None
         if kind == "code":
             digest, oid, index = self.program_package()["code"]
             return [digest, oid.hex(), index.hex()]

@@ -149,7 +149,6 @@ class Values:
         inline: bool = True,
         known: Mapping[str, Any] | None = None,
         found: list[type[Any]] | None = None,
-        edit: Callable[[serialization.Packed], serialization.Packed] | None = None,
     ) -> tuple[int, Any, list[Entry], int]:
         """Serialize a value.
 
@@ -160,14 +159,11 @@ class Values:
             inline: whether small values may be sent in messages. If False, they go to shared memory too.
             known: the functions and classes that the reader already has in `__main__`, by name.
             found: collects the classes in the value; see `serialization.pack`.
-            edit: returns the pickle to store instead.
         """
         plain = calls.pack_plain_value(value) if inline else None
-        if plain is not None and edit is None:
+        if plain is not None:
             return INLINE, plain, [], len(plain)
         packed = serialization.pack(value, what, known, found)
-        if edit is not None:
-            packed = edit(packed)
         inside: list[Entry] = []
         if packed.refs:
             inside = _Entries(packed.refs)

@@ -216,12 +216,13 @@ class Supervisor:
         return self._hidden.get(entry, "")
 
     def _check_protected(self, path: str, use: Use) -> str:
-        """Hidden files and bytecode are caches, which any import may write."""
+        """Bytecode and the hidden entries of the home directory are caches, which any import may write."""
         if not self._protected or use not in (Use.UPDATE, Use.CHANGE):
             return ""
         top = next(above for above in ancestors(path) if above in self._protected)
-        names = path.removeprefix(top).split(os.sep)
-        is_cache = any(name.startswith(".") or name == "__pycache__" for name in names)
+        homes = os.path.expanduser("~"), os.path.realpath(os.path.expanduser("~"))
+        is_hidden = any(path.startswith(f"{home}/.") and len(top) <= len(home) for home in homes)
+        is_cache = is_hidden or "/__pycache__/" in path
         return f"each worker would write {path}" if self._protected[top] and not is_cache else ""
 
     def _judge(self, thread: int, path: str, use: Use) -> int:

@@ -46,7 +46,6 @@ class Shared:
         is_mounted: Whether `finish_task` has anything to do.
         must_begin: Whether `begin_task` has.
         confirmed: The error, if any, for each ticket of `hand_over_task` whose writes have ended.
-        limit: Why this host does not have them at the program's paths, and the remedy.
     """
 
     def __init__(self) -> None:
@@ -61,7 +60,7 @@ class Shared:
         self._ticket = 0
         self.confirmed: dict[int, OSError | None] = {}
         self.substitutes: dict[str, str] = {}  # in a snapshot, for a working directory that is not shared
-        self.limit = ""
+        self._limit = ""  # why this host does not have them at the program's paths, and the remedy
         self._has_view = False
         self._status = -1
         self._failure = -inf, 0, ""  # the latest error that fails tasks: (when it was read, number, note)
@@ -126,7 +125,7 @@ class Shared:
         rules = [unreachable, lacking, self._directories, self.view.limit or limit, limit, snapshots]
         if rules == self._rules:
             return
-        self.limit = self.view.limit or limit
+        self._limit = self.view.limit or limit
         try:
             with self._guard_lock:
                 self._start_guard()
@@ -162,8 +161,9 @@ class Shared:
         with self._guard_lock:
             guard = self._start_guard()
         users = [os.getcwd(), sys.path[0], *map(self.locate, self.share.roots if self.share else ())]
-        others = [*_SCRATCH, os.environ.get("TMPDIR", "/tmp"), sys.prefix, *self._directories, *exceptions]
-        given = {os.sep: True} | dict.fromkeys(users, True) | dict.fromkeys(others, False)
+        others = [*_SCRATCH, *map(os.environ.get, ("TMPDIR", "XDG_CACHE_HOME")), sys.prefix, *self._directories]
+        given = dict.fromkeys(filter(None, others), False) | dict.fromkeys([os.sep, *users], True)
+        given |= dict.fromkeys(exceptions, False)
         guard.tell("protect", given | {os.path.realpath(path): value for path, value in given.items()})
         try:
             yield
@@ -275,6 +275,13 @@ class Shared:
         """Return where this host has a path of the program's machine."""
         moved = self.view.moved.items()
         return next((here + path[len(there) :] for there, here in moved if is_below(path, there)), path)
+
+    def prefixes(self) -> dict[str, str]:
+        """Return what `locate` puts before the program's paths, also as `getcwd` spells it, each with the reason."""
+        moved = self.view.moved.items()
+        tops = {here.removesuffix(there) for there, here in moved if here != there and here.endswith(there)}
+        with self.unguarded():
+            return {f"{path}/": self._limit for top in tops for path in (top, os.path.realpath(top))}
 
     def working_directory(self, path: str) -> str:
         """Return where tasks run if the program is in this directory."""

@@ -25,7 +25,7 @@ from zmesh._base import hidden_paths
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.interrupts import is_from_handler
 from zmesh._runtime.host.steps import in_steps
-from zmesh._runtime.values import change_detection, importability, reducers
+from zmesh._runtime.values import change_detection, host_paths, importability, reducers
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
@@ -277,7 +277,7 @@ def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
         SerializationError: the bytes were not produced by `to_inline`. Exceptions from user code propagate unchanged.
     """
     if blob[:1] == b"\x80":
-        return pickle.loads(blob)
+        return pickle.loads(host_paths.restore(blob, (), host_paths.reported) if host_paths.reported else blob)
     view = memoryview(blob if isinstance(blob, bytearray) else bytearray(blob))
     return load_parts(*split_packed(view.toreadonly() if read_only else view, INLINE_ALIGN))
 
@@ -386,11 +386,19 @@ def unpack_segment(view: memoryview) -> Any:
 
 def load_parts(stream: memoryview, buffers: list[memoryview], frozen: bool) -> Any:
     """Return the value whose parts `split_packed` has returned."""
+    data = host_paths.restore(stream, buffers, host_paths.reported) if host_paths.reported else stream
     if not frozen or stream.readonly:
-        return pickle.loads(stream, buffers=buffers)
+        return pickle.loads(data, buffers=buffers)
     import numpy
 
-    return _Thawing(io.BytesIO(stream), buffers=[numpy.asarray(buffer) for buffer in buffers]).load()
+    return _Thawing(io.BytesIO(data), buffers=[numpy.asarray(buffer) for buffer in buffers]).load()
+
+
+def with_program_paths(value: Any, limits: Mapping[str, str]) -> Any:
+    """Return a value as a driver would read it; see `host_paths.restore`. Runs user code."""
+    packed = pack(value, "the result")
+    restored = host_paths.restore(data := packed.data, packed.buffers, limits)
+    return value if restored == data else pickle.loads(restored, buffers=packed.buffers)
 
 
 class _Thawing(pickle.Unpickler):

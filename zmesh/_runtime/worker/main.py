@@ -16,7 +16,7 @@ import socket
 import sys
 import threading
 from _thread import get_ident  # imported by name, so gevent's monkey-patching cannot replace it
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from time import monotonic, process_time
 from types import FrameType
 from typing import Any
@@ -70,7 +70,7 @@ from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.values.snapshots import check_result, postponed
 from zmesh._runtime.values.spawn import install_main
 from zmesh._runtime.values.state import TASK
-from zmesh._runtime.worker import exit_handlers, host_errors, returned_paths
+from zmesh._runtime.worker import exit_handlers, host_errors
 from zmesh._runtime.worker.actor import ActorProcess
 from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart
@@ -421,24 +421,15 @@ class Worker:
     def _pack(self, running: Running, spec: WorkSpec, value: Any) -> Outcome:
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
-            if plain is not None and not shared.view.moved:
+            if plain is not None:
                 return INLINE, plain, [], len(plain)
             known = pool_globals.known_to_caller()
-            status, packed, nested_refs, size = self._pack_value(running, value, f"result of {spec.name}", known)
+            status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
             oids = self._hold_refs(running, nested_refs)
             # The value may contain the last ref to an object, so delete the value only after calling `_hold_refs`.
             del value
             return status, packed, oids, size
         return self._pack_many(running, spec, value)
-
-    def _pack_value(
-        self, running: Running, value: Any, what: str, known: Mapping[str, Any] | None = None
-    ) -> tuple[int, Any, list[Entry], int]:
-        """See `Values.pack`. A caller that is a task keeps this host's paths, since it cannot use the program's."""
-        environment, edit = self.environment, None
-        if shared.view.moved and running.victim == environment.driver and not environment.files.is_detached:
-            edit = returned_paths.restore
-        return self.session.values.pack(value, what, known=known, edit=edit)
 
     def _load(self, spec: WorkSpec) -> Loaded:
         blob = spec.blob if type(spec.blob) is bytes else self._arguments.fetch_function(*spec.blob)
@@ -568,7 +559,7 @@ class Worker:
         results = []
         total = 0
         for index, item in enumerate(values):
-            status, packed, nested_refs, size = self._pack_value(running, item, f"result {index} of {spec.name}")
+            status, packed, nested_refs, size = self.session.values.pack(item, f"result {index} of {spec.name}")
             results.append((status, packed, self._hold_refs(running, nested_refs)))
             total += size
         return MANY, results, [], total
@@ -603,7 +594,7 @@ class Worker:
             self._check_host()
         if shared.is_mounted:
             shared.finish_task(running.started, is_over=False)
-        status, packed, nested_refs, _ = self._pack_value(running, value, f"item of {running.spec.name}")
+        status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn(poll=False) as now:
             self.core.item(running, status, packed, oids, now)
