@@ -74,12 +74,18 @@ PROGRAMS = {
         assert os.stat("stamp").st_mtime > 1
     """,
     "a host that keeps appending sees the lines of others": """
+        def size():
+            with open("log", "rb", 0) as log:
+                return len(log.read(10**7))
         def chatter():
             with open("log", "ab", 0) as log:
                 while not os.path.exists("stop"):
                     [log.write(b"x\\n") for _ in range(100)]
-        tasks = [begin(1, chatter) for _ in range(2)]
+        tasks = [begin(1, chatter) for _ in range(4)]
         wait_for("log")
+        for _ in range(20):
+            on(2, lambda: open("log", "a").write("y" * 100_000))
+            assert os.path.getsize("log") <= on(1, size)
         for n in range(5):
             on(2, lambda: open("log", "a").write("y" * 900_000 + f"END{n}\\n"))
             assert on(1, lambda: f"END{n}" in read("log"))

@@ -247,6 +247,9 @@ class Files:
         if flags & TRUNCATE and not flags & APPEND:
             file.writer = thread
         file.is_unpublished = bool(flags & TRUNCATE)
+        if flags == READ and node.changed_s > self._calls.now - protocol.LEASE_S:
+            writers = (other for other in node.files.values() if other.flags & WRITE and other.is_direct)
+            file.is_beside_writer = any(other.flags & APPEND or other.worker is not worker for other in writers)
         if flags & TRUNCATE and node.twin is not None:
             node.twin.truncate(0)
         if file.is_mappable:  # its pages are dropped, so that the twin sees all that the kernel has

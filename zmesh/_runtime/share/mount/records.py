@@ -214,6 +214,7 @@ class File:
     last_flush: Future | None = None
     is_unpublished: bool = False  # whether other hosts may not see its changes yet
     is_untouched: bool = True  # whether nothing has been written through it
+    is_beside_writer: bool = False  # whether it was opened for reading while this host was writing to the file
     unflushed_bytes: int = 0
     writer: int = 0  # the thread that last wrote to it other than by appending, or emptied it
     unreported: OSError | None = None  # the error of a write, until `fsync` or closing has raised it
@@ -243,9 +244,11 @@ class File:
     def is_direct(self) -> bool:
         """Whether it bypasses the page cache, which would split an appended record at the end of a page.
 
-        That includes any file that is open only for writing, since `fcntl` can make it append later.
+        That includes any file that is open only for writing, since `fcntl` can make it append later. It also includes
+        a reader beside a writer: the kernel discards each size that crosses a write, and so would end the file
+        before what other hosts have added.
         """
-        return bool(self.flags & APPEND) or not self.flags & READ
+        return bool(self.flags & APPEND) or not self.flags & READ or self.is_beside_writer
 
     @property
     def is_mappable(self) -> bool:
