@@ -76,6 +76,8 @@ class ClassUpdates:
             versions: What a task's result will record. It is extended in place. None for a call of an actor.
             nested: Whether the call receives the refs themselves, and not their values.
         """
+        if versions is None and self.sent.is_empty and not self.has_received:
+            return []
         if nested and versions is not None and not all(isinstance(ref, ObjectRef) for ref in refs):
             versions |= ANY_CLASS  # the task may return what it gets from an actor
         recorded = recorded_by(refs)

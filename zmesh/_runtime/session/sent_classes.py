@@ -72,6 +72,11 @@ class SentClasses:
         self._recent: deque[list[type[Any]]] = deque(maxlen=RECENT_MAX)
         self._new_bytes = 0
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no class that has been sent still exists, so that none can need an update."""
+        return not self._first
+
     def current(self, found: Iterable[type[Any]]) -> ClassVersions:
         """Record that classes were just pickled. Return the versions of those for which `_is_own` holds."""
         if THREAD.pool is not None:  # pool_globals.py versions the classes of a pool
