@@ -1,6 +1,7 @@
 """The event loop of an agent. It never uses a mount itself, so it cannot wait for its own reply."""
 
 import contextlib
+import gc
 import importlib
 import json
 import os
@@ -39,6 +40,8 @@ def main() -> None:
     try:
         if likely_role := sys.argv[2]:  # this is a spare agent
             importlib.import_module(f"{__package__}.{likely_role}")
+        gc.freeze()
+        gc.enable()  # the node has started this process without it, for the imports
         with contextlib.ExitStack() as cleanup:
             _serve(Channel(socket.socket(fileno=0)), socket.socket(fileno=int(sys.argv[1])), cleanup)
     except Exception:

@@ -24,9 +24,10 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 FLUSH_RETRY_S = 0.002
 REAP_RETRY_S = 0.1
 SPARE_DELAY_S = 0.5  # so that starting the next spare agent does not slow the start of a program
+SPARE_AFTER_JOB_S = 0.05  # sooner if the job has ended, so that each of a series of short commands finds one
 BLOCKED_CHECK_S = 2.0  # how often all threads are examined, while workers wait for a machine that is offline
 _ENDED = View(problem="the process that mounts them has ended; see the node's log")
-_BOOT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.share.agent import main; main()"
+_BOOT = "import gc, sys; gc.disable(); sys.path[:] = {path!a}; from zmesh._runtime.share.agent import main; main()"
 
 
 class _Agent:
@@ -205,6 +206,8 @@ class Agents:
             self._send(job, node, b"")
         self._timers.set(0.0, lambda now: self._publish(agent, _ENDED))  # the core may be the caller
         self._timers.set(0.0, lambda now: agent.control.close())
+        if self.host:
+            self._timers.set(monotonic() + SPARE_AFTER_JOB_S, lambda now: self.start_spare())
 
     def _agent(self, job: PeerID) -> _Agent:
         if job not in self._agents:

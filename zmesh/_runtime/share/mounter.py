@@ -1,7 +1,9 @@
 """The agent on another host than the program's: mounts what the host lacks, and connects that to the export."""
 
 import contextlib
+import ctypes  # noqa: F401  # a spare agent imports these ahead for `mounts`, or each of its forks would
 import os
+import shutil  # noqa: F401
 import socket
 import sys
 from collections.abc import Callable, Sequence

@@ -8,6 +8,7 @@ import stat
 import sys
 from collections.abc import Mapping, Sequence
 
+from zmesh import _system
 from zmesh._runtime.share import ssh_config
 from zmesh._runtime.share.fence import ancestors
 from zmesh._runtime.share.settings import (
@@ -235,8 +236,9 @@ def add_mounts(namespaces: Sequence[str], sources: Mapping[str, str]) -> tuple[i
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            os.closerange(0, writer)  # it must not keep the FUSE connection for whose replies it waits
-            os.closerange(writer + 1, os.sysconf("SC_OPEN_MAX"))
+            # It must not keep the FUSE connection for whose replies it waits. `closerange` may try every number.
+            for fd in _system.open_descriptors().keys() - {writer}:
+                os.close(fd)
             mounts.enter(list(namespaces), may_mount=True)
             for path, source in sources.items():
                 with contextlib.suppress(OSError):  # it has gone

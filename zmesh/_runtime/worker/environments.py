@@ -33,6 +33,10 @@ RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for
 
 def prepare_for_other_hosts() -> None:
     """In a fork server, do once what each worker of another host's program would otherwise repeat at its start."""
+    import concurrent.futures  # noqa: F401
+    import encodings.cp437  # noqa: F401
+    import zipfile  # noqa: F401
+
     from zmesh._runtime.host import packages
     from zmesh._system import mounts  # noqa: F401
 
