@@ -43,7 +43,6 @@ from zmesh._base.own_work import OWN
 from zmesh._core.records import IS_EXIT
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.monitoring.cpu_times import cpu_s_of, own_cpu_s
-from zmesh._runtime.values.task_errors import ZMESH_DIRECTORY, describe_error, error_message
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, LOST, RETRYABLE
 from zmesh._wire.messages import FAILED as RAISED
@@ -280,6 +279,8 @@ class Recorder:
 
         The position is the offset plus one, because position 0 means that a run had no error.
         """
+        from zmesh._runtime.values.task_errors import describe_error, error_message  # a node starts sooner without it
+
         error_type, traceback, arguments = (value[0], value[1], "") if status == ERROR else describe_error(value)
         location = last_line(traceback)
         reason = reason_of(traceback if status == ERROR else error_message(value))
@@ -495,6 +496,8 @@ def last_line(traceback: str) -> str:
 
     zmesh's own frames have already been removed from the traceback, unless it has no others.
     """
+    from zmesh._runtime.values.task_errors import ZMESH_DIRECTORY
+
     at = traceback.rfind('File "')
     if at < 0:
         return ""

@@ -21,7 +21,6 @@ import os
 import re
 import secrets
 import shlex
-import shutil
 import stat
 from typing import Any
 
@@ -263,6 +262,8 @@ class Keyring:
             try:
                 os.rename(staging, directory)  # atomic, so no other process sees the directory without the key
             except OSError:  # another process has created the directory first
+                import shutil
+
                 shutil.rmtree(staging)
         elif not os.path.lexists(path):
             remedy = "copy it from another host with `zmesh key import`, or create a new mesh with `zmesh key create`"

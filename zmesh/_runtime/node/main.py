@@ -43,7 +43,7 @@ from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._runtime.worker.forkserver import ForkServer
 from zmesh._version import __version__
 from zmesh._wire.codec import checked, encode
-from zmesh._wire.gossip import GUEST_ADDRESS
+from zmesh._wire.gossip import GUEST_ADDRESS, LEFT
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import Trim
 from zmesh._wire.messages.store import Unmap
@@ -63,7 +63,7 @@ END_S = GOODBYE_S + 0.9
 # After a remote client has exited, its workers on other hosts have this long to drop their refs.
 WORKERS_END_S = 0.5
 DELIVERY_S = 0.1  # how long a leaving node pauses so that messages in flight can arrive
-# How long a remote client's node keeps running to announce its departure once, to the member that relays for it.
+# The longest that a remote client's node runs on to pass on its program's last messages, and announce its departure.
 GUEST_GOODBYE_S = 0.03
 TRIM_INTERVAL_S = 0.1  # the node asks drivers and workers to free their cached segments at most this often
 DIRECTORY_CHECK_INTERVAL_S = 2.0
@@ -276,6 +276,8 @@ class Node:
 
     def _start_mesh(self, settings: dict[str, Any]) -> None:
         """Open the sockets to other hosts, and start joining a mesh or create a new one."""
+        if settings.get("exports"):  # first, so that the agent starts during the imports
+            self._workers.agents.start_spare()
         from zmesh._runtime.network.keyring import Keyring, keyring_path
         from zmesh._runtime.node.mesh import Mesh
 
@@ -312,7 +314,7 @@ class Node:
             self._workers.agents.host = host
             self.record["state_directory"] = state_directory(str(self.record["name"]), path)
         self._mesh.start(monotonic())
-        if settings.get("exports") or not (settings.get("guest") or machine.is_loopback(host)):
+        if not (settings.get("guest") or machine.is_loopback(host)):
             self._workers.agents.start_spare()
 
     def _warn_alone(self) -> None:
@@ -494,7 +496,7 @@ class Node:
             self._serve_until(lambda: False, DELIVERY_S)
             self._serve_until(lambda: self.core.replicas.complete, (LEAVE_S - END_S) / 2)
         mesh.leave(monotonic())
-        self._serve_until(lambda: False, GUEST_GOODBYE_S)
+        self._serve_until(lambda: mesh.membership.me.state == LEFT and not self.core.clients.local, GUEST_GOODBYE_S)
 
     def _serve_until(self, condition: Callable[[], bool], seconds: float) -> None:
         deadline = monotonic() + seconds

@@ -23,7 +23,6 @@ from zmesh import _system
 from zmesh._runtime.host import capacity, descriptors, rundir, stacks, time_slices, trace
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.network import local_sockets as sockets  # noqa: F401
-from zmesh._runtime.store import client as store  # noqa: F401
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._runtime.worker.forkserver import ForkServer, WorkerStart, may_preload, settle
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
@@ -167,7 +166,6 @@ def _fork_server_initializer(
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
     run = _make_worker(node, run_dir, is_private=bool(settings["driver"]))
-    settle()
     return lambda: run
 
 
@@ -186,7 +184,9 @@ def _make_worker(node: PeerID, run_dir: RunDir, *, is_private: bool) -> Callable
         import zmesh_cli.map.jobs.lines
         import zmesh_cli.map.jobs.shell
         import zmesh_cli.map.jobs.worker  # noqa: F401
-    return functools.partial(interpreter.run, make_worker(node, run_dir))
+    run = functools.partial(interpreter.run, make_worker(node, run_dir))
+    settle()
+    return run
 
 
 def _in_own_session(make_worker: Callable[[], Callable[[WorkerStart], None]]) -> Callable[[WorkerStart], None]:

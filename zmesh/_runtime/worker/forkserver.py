@@ -17,7 +17,6 @@ import select
 import signal
 import socket
 import sys
-import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from time import monotonic
@@ -134,7 +133,7 @@ class ForkServer:
                     os.close(fd)
                 _Server(theirs, boxes, make_worker(), prepare, node).serve()
             except BaseException:
-                traceback.print_exc()
+                sys.__excepthook__(*sys.exc_info())
             finally:
                 os._exit(1)
         theirs.close()
@@ -286,7 +285,6 @@ class _Server:
 
     def serve(self) -> None:
         """Fork, kill and reap workers until the node closes its socket."""
-        settle()
         gc.freeze()
         gc.enable()
         poll = select.poll()
@@ -377,7 +375,7 @@ class _Server:
             if branch.prepare(settings):
                 branch.serve()
         except BaseException:
-            traceback.print_exc()
+            sys.__excepthook__(*sys.exc_info())
         finally:
             os._exit(1)
 
@@ -397,6 +395,7 @@ class _Server:
         signal.alarm(0)
         signal.signal(signal.SIGTERM, self._on_term)
         self._report(("prepared", b"", self._pid))
+        settle()
         return True
 
     def _spawn(self, start: WorkerStart, fds: list[int]) -> None:
@@ -517,7 +516,7 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
     except SystemExit as error:
         code = error.code if isinstance(error.code, int) else 1
     except BaseException:
-        traceback.print_exc()
+        sys.__excepthook__(*sys.exc_info())
     finally:
         with contextlib.suppress(Exception):
             sys.stdout.flush()

@@ -2,7 +2,6 @@
 
 import errno
 import os
-import traceback
 from collections.abc import Callable
 from math import inf
 from typing import Any
@@ -181,7 +180,7 @@ def _as_error(cause: Exception) -> OSError:
     if isinstance(cause, ValueError | OverflowError | LookupError):  # an argument is out of range
         return error_of(errno.EINVAL)
     if not isinstance(cause, OSError):
-        number, problem = errno.EIO, traceback.format_exception_only(cause)[-1].strip()
+        number, problem = errno.EIO, f"{type(cause).__name__}: {cause}".removesuffix(": ")
     elif cause.errno in _EXHAUSTED:
         number, problem = cause.errno, str(cause.strerror)
     else:
