@@ -12,7 +12,6 @@ from zmesh._api.connection import init_for_commands
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh.exceptions import ConfigError, NodeDiedError
 
-from .jobs.task import INSIDE
 from .settings import Settings
 
 # The advice in a NodeDiedError message is meant for Python programs. Replace it with advice for shell users.
@@ -50,6 +49,8 @@ def _run_or_show(words: Sequence[str], settings: Settings) -> int:
         from .commands import show
 
         return show(words, settings)
+    from .jobs.task import INSIDE
+
     signal.signal(signal.SIGTERM, _interrupt)
     # When `zmesh map` is nested, the outer job holds a CPU while it waits. The inner run therefore starts its own node,
     # so that it does not wait for that same CPU.
@@ -89,7 +90,7 @@ def attached(command: str, needs: dict[str, float], on: Sequence[str]) -> int:
 
         return run_attached(command, needs, on)
 
-    return _connected(action, "auto", [] if on else _directories(Settings()))
+    return _connected(action, "auto", [] if on else _directories(Settings()), imports=[f"{__package__}.attached"])
 
 
 def _run(words: Sequence[str], settings: Settings) -> int:
@@ -110,14 +111,19 @@ def _run(words: Sequence[str], settings: Settings) -> int:
 
 
 def _connected(
-    action: Callable[[], int], address: str | None, directories: list[str], *, worker_ahead: bool = False
+    action: Callable[[], int],
+    address: str | None,
+    directories: list[str],
+    *,
+    worker_ahead: bool = False,
+    imports: Sequence[str] = (),
 ) -> int:
     """Call `action` while connected to the mesh, and return the exit code that `action` returns.
 
     After Ctrl-C or a broken pipe, return the corresponding exit code instead.
     """
     with _importing():
-        init_for_commands(address, directories, worker_ahead=worker_ahead)
+        init_for_commands(address, directories, worker_ahead=worker_ahead, imports=imports)
     try:
         with _blocking(0), _blocking(1), _blocking(2):
             return action()

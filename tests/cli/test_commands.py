@@ -102,3 +102,30 @@ def test_help_imports_no_heavy_module() -> None:
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     heavy = re.findall(r"\b(?:zmq|numpy|msgpack|cloudpickle|asyncio|zmesh\._core|zmesh\._runtime)\b", result.stdout)
     assert heavy == []
+
+
+@pytest.mark.parametrize(
+    "start", ["from zmesh_cli.main import main; main(['exec', '--', 'true'])", "import zmesh; zmesh.init()"]
+)
+def test_a_remote_client_launches_its_node_before_its_slow_imports(start: str) -> None:
+    """They overlap with the node's start. The hook ends the process just before the launch."""
+    code = f"""if True:
+        import os, sys
+        os.environ["ZMESH_NODE"] = "127.0.0.1:9"
+        def report(event, arguments):
+            if event == "subprocess.Popen":
+                print(*sys.modules, flush=True)
+                os._exit(0)
+        sys.addaudithook(report)
+        {start}"""
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    assert "subprocess" in result.stdout.split()
+    assert re.findall(r"\b(?:zmq|msgpack|cloudpickle|hashlib|logging|zmesh\._core)\b", result.stdout) == []
+
+
+@pytest.mark.parametrize("modules", [["node.start", "node.main", "node.mesh"], ["share.agent", "share.exporter"]])
+def test_the_helpers_of_a_remote_client_import_nothing_that_only_workers_need(modules: list[str]) -> None:
+    code = f"import sys, {', '.join(f'zmesh._runtime.{name}' for name in modules)}; print(*sys.modules)"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    slow = {"asyncio", "cloudpickle", "logging", "shutil", "traceback", "zmesh._runtime.values.serialization"}
+    assert slow & set(result.stdout.split()) == set()

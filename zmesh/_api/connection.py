@@ -220,16 +220,19 @@ def init_for_any_python(address: str) -> None:
             _start_session({"address": address}, None, False, any_python=True)
 
 
-def init_for_commands(address: str | None, directories: Sequence[str], *, worker_ahead: bool) -> None:
+def init_for_commands(
+    address: str | None, directories: Sequence[str], *, worker_ahead: bool, imports: Sequence[str]
+) -> None:
     """Connect as `init(address)` does, for shell commands that run in these directories, or else in the hosts' own.
 
     With `worker_ahead`, a worker starts while this process imports the modules of its session. The worker gets the
     directory and environment that this process has before those imports, so no other thread may change them meanwhile.
+    A remote client imports the modules in `imports` while its node starts.
     """
     with _lock:
         if not is_initialized():
             arguments = {"address": address} if address else {}
-            _start_session(arguments, None, False, worker_ahead=worker_ahead, directories=directories)
+            _start_session(arguments, None, False, worker_ahead=worker_ahead, directories=directories, imports=imports)
 
 
 def _inherit_from_parent(arguments: dict[str, Any], ignore_reinit_error: bool) -> tuple[dict[str, Any], str | None]:
@@ -251,6 +254,7 @@ def _start_session(
     any_python: bool = False,
     worker_ahead: bool = False,
     directories: Sequence[str] | None = None,
+    imports: Sequence[str] = (),
 ) -> None:
     """Start the session from the non-default arguments of `init`. The caller holds the lock."""
     global _session, _pid, _init_site, _init_arguments, _is_for_jobs
@@ -267,7 +271,7 @@ def _start_session(
     with contextlib.ExitStack() as on_error:
         on_error.callback(_restore_hooks)
         settings = init_settings.node_settings(arguments) | {"any_python": any_python, "worker_ahead": worker_ahead}
-        session = _connect(arguments, settings, parent_node, directories)
+        session = _connect(arguments, settings | {"imports": imports}, parent_node, directories)
         on_error.callback(session.shutdown)
         if session.information.get("relay") or session.information.get("private") is False:
             environment = _with_interpreter_variables(environment or {})
@@ -344,10 +348,9 @@ def _connect(
         return LocalSession(namespace, settings["num_cpus"] or os.cpu_count() or 1)
     from zmesh._runtime.connect import connect
     from zmesh._runtime.program import ray_mode
-    from zmesh._runtime.program.files import program_directories
 
     if not settings["any_python"]:
-        directories = program_directories() if directories is None else directories
+        directories = connect.program_directories() if directories is None else directories
         settings["share"] = arguments.get("share"), directories, not ray_mode.is_standing_in()
     name = _or_default(address)
     if ray_mode.has_semantics() and not parent_node:

@@ -517,6 +517,21 @@ def test_node_settings_appear_in_neither_its_command_line_nor_its_environment(ho
     stop(node)
 
 
+def test_late_settings_reach_the_node(home: pathlib.Path) -> None:
+    node = processes.start_node({"do": "ready"}, private=True, late_settings=lambda: {"key": "late"})
+    assert node.record["given"]["key"] == "late"
+    stop(node)
+
+
+def test_an_error_in_late_settings_leaves_no_process(home: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    launched = processes._launch(private=True)
+    monkeypatch.setattr(processes, "_launch", lambda private: launched)
+    with pytest.raises(ZeroDivisionError):
+        processes.start_node({"do": "ready"}, private=True, late_settings=lambda: {"key": 1 / 0})
+    assert gone(launched[0].pid)
+    assert rundir.list_running() == []
+
+
 def test_a_node_runs_the_same_zmesh_as_its_parent(home: pathlib.Path) -> None:
     node = processes.start_node({"do": "ready"}, private=True)
     assert node.record["zmesh"] == sys.modules["zmesh"].__file__

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from zmesh._options import archives
+from zmesh._runtime.connect.connect import program_directories
 from zmesh._runtime.files import modules
 from zmesh._runtime.files.cache import unzip
 from zmesh._runtime.program.code import Index
-from zmesh._runtime.program.files import ProgramFiles, is_trusted, job_config, program_directories
+from zmesh._runtime.program.files import ProgramFiles, is_trusted, job_config
 
 SOMEBODY = 12345  # no user of this machine
 

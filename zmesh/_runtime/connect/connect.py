@@ -7,6 +7,7 @@ import gc
 import importlib
 import os
 import sys
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh._runtime.host import processes, rundir, time_slices
@@ -22,6 +23,18 @@ SCHEMES = ("zmesh://", "ray://")
 GIVE_UP_S = 60.0
 OFFLINE_LIMIT = "1d"
 OFFLINE_MAX_S = 1e8  # gossip rejects much larger numbers
+_FOR_OTHER_HOSTS = (
+    "ctypes",
+    "zipfile",
+    "zmesh._api.functions",
+    "zmesh._runtime.files.driver",
+    "zmesh._runtime.network.direct_sockets",
+    "zmesh._runtime.program.package_versions",
+    "zmesh._runtime.session.actors",
+    "zmesh._runtime.session.repeated_arguments",
+    "zmesh.actor",
+    "zmesh.remote_function",
+)
 
 
 def parse_remote_address(name: str | None) -> tuple[str, int] | None:
@@ -56,6 +69,22 @@ def _offline_settings() -> dict[str, Any]:
     return {"offline_s": min(limit_s, OFFLINE_MAX_S), "program": f"{script or 'python'} (pid {os.getpid()})"}
 
 
+def program_directories() -> list[str]:
+    """Return the script's directory and the working directory.
+
+    The `zmesh` command has no script, and its working directory counts only if it is on the import path.
+    """
+    cwd = processes.current_directory()
+    if "zmesh_cli.main" in sys.modules:
+        return [cwd] if cwd in processes.import_path() else []
+    main = sys.modules.get("__main__")
+    script = os.path.normpath(os.path.join(cwd, getattr(main, "__file__", None) or ""))  # `abspath` needs a cwd
+    started_by_path = getattr(main, "__spec__", None) is None and os.path.isfile(script)
+    is_command = os.path.dirname(script) == os.path.dirname(sys.executable)  # such as pytest
+    directories = [os.path.dirname(script)] if started_by_path and not is_command else []
+    return [*directories, cwd] if cwd else directories
+
+
 def connect(
     name: str | None,
     settings: dict[str, Any],
@@ -70,7 +99,8 @@ def connect(
     Args:
         settings: the options for a node that this call starts; see _runtime/host/capacity.py. "preload" applies only to
             this job, and "share" holds the arguments of `share.settings.describe`.
-            "worker_ahead" requests a worker before the session's modules are imported.
+            "worker_ahead" requests a worker before the session's modules are imported, and a remote client imports
+            "imports" while its node starts.
         parent_node: in a forked child, the run directory of the parent's node. That node is used if it is still
             running.
 
@@ -79,6 +109,7 @@ def connect(
         ConfigError: a setting is invalid.
     """
     preload, worker_ahead = settings.pop("preload", ()), settings.pop("worker_ahead", False)
+    imports = settings.pop("imports", ())
     named, directories, is_fenced = settings.pop("share", ([], (), False))
     share = share_settings.describe(named)
     remote, node = _remote_addresses(name), None
@@ -88,7 +119,9 @@ def connect(
     if record is None:
         if remote:
             exports = {"exports": bool(share or directories)}
-            node = _start_guest(remote, settings | _offline_settings() | exports, key_file)
+            node = _start_guest(
+                remote, settings | _offline_settings() | exports, key_file, lambda: _prepare_remote_driver(imports)
+            )
         else:
             node = processes.start_node(settings, private=True, meanwhile=_import_session)
         record = node.record
@@ -136,7 +169,7 @@ def observe(name: str) -> "Session":
         MeshError: the node runs another version of zmesh.
     """
     remote = parse_remote_address(name)
-    node = _start_guest(_remote_addresses(name), {}, None) if remote is not None else None
+    node = _start_guest(_remote_addresses(name), {}, None, _import_session) if remote is not None else None
     record = node.record if node is not None else rundir.find(name)
     if record is None and name == "default":
         running = rundir.list_running()
@@ -183,7 +216,7 @@ def _format_addresses(addresses: list[tuple[str, int]]) -> str:
 
 
 def _start_guest(
-    addresses: list[tuple[str, int]], settings: dict[str, Any], key_file: str | None
+    addresses: list[tuple[str, int]], settings: dict[str, Any], key_file: str | None, meanwhile: Callable[[], None]
 ) -> processes.NodeProcess:
     """Start a remote client's node: a private node without resources that joins the mesh at any of these.
 
@@ -191,6 +224,18 @@ def _start_guest(
         NotRunningError: no member responds at the addresses.
         ConfigError: this machine has no valid key.
     """
+    no_resources = {"num_cpus": 0, "num_gpus": 0, "memory": 0, "resources": {}, "labels": {}}
+    give_up_s = max(GIVE_UP_S, settings.get("offline_s", 0.0))
+    return processes.start_node(
+        settings | no_resources | {"guest": give_up_s, "key_file": key_file},
+        private=True,
+        late_settings=lambda: {"join": _seeds(addresses, key_file)},
+        meanwhile=meanwhile,
+    )
+
+
+def _seeds(addresses: list[tuple[str, int]], key_file: str | None) -> list[tuple[str, int]]:
+    """Check the key, and return the addresses, starting with one that responds."""
     from zmesh._runtime.host.addresses import reachable
     from zmesh._runtime.host.machine import why_unreachable
     from zmesh._runtime.network.keyring import Keyring, keyring_path
@@ -205,19 +250,26 @@ def _start_guest(
         raise NotRunningError(
             f"no node responds at {'; nor at '.join(problems)}. Give HOST:PORT as `zmesh up` prints it on that host"
         )
-    seeds = [reachable(host, port), *addresses[len(problems) + 1 :], *addresses[: len(problems)]]
-    no_resources = {"num_cpus": 0, "num_gpus": 0, "memory": 0, "resources": {}, "labels": {}}
-    give_up_s = max(GIVE_UP_S, settings.get("offline_s", 0.0))
-    guest = settings | no_resources | {"guest": give_up_s, "join": seeds, "key_file": key_file}
-    return processes.start_node(guest, private=True, meanwhile=_import_session)
+    return [reachable(host, port), *addresses[len(problems) + 1 :], *addresses[: len(problems)]]
 
 
-def _import_session(*, functions: bool = True) -> None:
+def _prepare_remote_driver(imports: Sequence[str]) -> None:
+    """Do what the first task of a remote client would wait for, while its node starts."""
+    from zmesh._options import variables
+    from zmesh._runtime.host import packages
+
+    _import_session(*_FOR_OTHER_HOSTS, *imports)
+    variables.portable(os.environ)  # compiles its patterns
+    packages.installed()  # parses the names
+
+
+def _import_session(*others: str, functions: bool = True) -> None:
     """Import the modules that a session needs.
 
     Garbage collection is paused, because it would only slow the imports.
 
     Args:
+        others: further modules.
         functions: also import the modules that are needed only to send functions defined in the driver's script.
     """
     was_enabled = gc.isenabled()
@@ -227,6 +279,9 @@ def _import_session(*, functions: bool = True) -> None:
             importlib.import_module("cloudpickle")
             importlib.import_module("zmesh._runtime.values.by_value")
         from zmesh._runtime.connect import driver  # noqa: F401
+
+        for name in others:
+            importlib.import_module(name)
     finally:
         if was_enabled:
             gc.enable()

@@ -153,7 +153,12 @@ def resolved(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def start_node(
-    settings: dict[str, Any], *, private: bool, name: str = "default", meanwhile: Callable[[], None] = lambda: None
+    settings: dict[str, Any],
+    *,
+    private: bool,
+    name: str = "default",
+    late_settings: Callable[[], dict[str, Any]] = dict,
+    meanwhile: Callable[[], None] = lambda: None,
 ) -> NodeProcess:
     """Start a node and wait until it is ready.
 
@@ -161,6 +166,7 @@ def start_node(
         settings: see _runtime/host/capacity.py. They are sent through a pipe, not in argv or the environment.
         private: whether the node exits with this process. Otherwise it keeps running, and drivers find it by name.
         name: name of a node that is not private.
+        late_settings: returns further settings while Python starts. If it raises, the node has created nothing yet.
         meanwhile: called while the node starts, so that the caller can do other work in the meantime.
 
     Raises:
@@ -174,10 +180,11 @@ def start_node(
     process, ready_read = _launch(private=private)
     assert process.stdin is not None
     assert process.stderr is not None
-    join_s = JOIN_TIMEOUT_S + JOIN_BUSY_S if settings.get("join") else 0.0
-    timeout_s = START_TIMEOUT_S + (settings.get("give_up") or join_s)
-    deadline = monotonic() + timeout_s
     try:
+        config |= late_settings()
+        join_s = JOIN_TIMEOUT_S + JOIN_BUSY_S if config.get("join") else 0.0
+        timeout_s = START_TIMEOUT_S + (config.get("give_up") or join_s)
+        deadline = monotonic() + timeout_s
         with contextlib.suppress(BrokenPipeError):
             process.stdin.write(json.dumps(config).encode())
             process.stdin.close()

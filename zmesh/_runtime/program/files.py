@@ -64,22 +64,6 @@ def _inode_of(path: str) -> int:
         return -1
 
 
-def program_directories() -> list[str]:
-    """Return the script's directory and the working directory.
-
-    The `zmesh` command has no script, and its working directory counts only if it is on the import path.
-    """
-    cwd = current_directory()
-    if "zmesh_cli.main" in sys.modules:
-        return [cwd] if cwd in import_path() else []
-    main = sys.modules.get("__main__")
-    script = os.path.normpath(os.path.join(cwd, getattr(main, "__file__", None) or ""))  # `abspath` needs a cwd
-    started_by_path = getattr(main, "__spec__", None) is None and os.path.isfile(script)
-    is_command = os.path.dirname(script) == os.path.dirname(sys.executable)  # such as pytest
-    directories = [os.path.dirname(script)] if started_by_path and not is_command else []
-    return [*directories, cwd] if cwd else directories
-
-
 def is_of_environment(path: str) -> bool:
     """Return whether an entry of the import path belongs to Python, or holds installed packages or commands."""
     return bool(re.search(_INTERPRETER_PATH, path)) or path == os.path.dirname(sys.executable)
