@@ -183,7 +183,7 @@ def start_node(
     try:
         config |= late_settings()
         join_s = JOIN_TIMEOUT_S + JOIN_BUSY_S if config.get("join") else 0.0
-        timeout_s = START_TIMEOUT_S + (config.get("give_up") or join_s)
+        timeout_s = START_TIMEOUT_S + (settings.get("give_up") or join_s)
         deadline = monotonic() + timeout_s
         with contextlib.suppress(BrokenPipeError):
             process.stdin.write(json.dumps(config).encode())
