@@ -254,8 +254,7 @@ def test_changes_are_found_behind_decorators_and_beside_locks(run):
             assert pool.apply(viewed, [0]) == pool.apply(viewed, [0]) == 1 and has_forked()
             settings["rate"] = 2
             assert "lock" in str(raised(pool.apply, viewed, [0]))
-    """,
-        forks=False,
+    """
     )
 
 
