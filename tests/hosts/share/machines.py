@@ -102,10 +102,10 @@ class Machines(Hosts):
         """Return where the test finds a file in /home, /mnt or /tmp of a machine."""
         return Path(self.directory_of(machine) + path)
 
-    def up(self, host, cpus=2, **variables):
+    def up(self, host, cpus=2, prefix="", **variables):
         join = f"--join {self.address(1)}" * (host > 1)
         options = f"""--host {self.address(host)} --num-cpus {cpus} --resources '{{"h{host}": 100}}' {join}"""
-        self.check(host, f"zmesh up {options}", **variables)
+        self.check(host, f"{prefix} zmesh up {options}", **variables)
 
     def start(self, machine, script, cwd=HOME, user=UID, **variables):
         """Start a shell script under the account."""

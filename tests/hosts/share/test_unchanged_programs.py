@@ -4,7 +4,7 @@ import textwrap
 
 import pytest
 
-from tests.hosts.share.machines import FULL, NO_NAMESPACES, Machines, finish
+from tests.hosts.share.machines import FULL, NO_NAMESPACES, ROOT, Machines, finish
 
 pytestmark = pytest.mark.slow
 
@@ -120,6 +120,14 @@ def test_the_tasks_of_such_a_program_are_fenced_on_other_hosts(lab, path):
     process = lab.program(program, before=f"touch {path}")
     _, errors = process.communicate(timeout=100)
     assert (process.returncode, f"{path} is not shared" in errors) == (1, True), errors
+
+
+def test_a_pool_stays_local_if_the_host_cannot_check_what_an_import_writes():
+    program = "import multiprocessing\nif __name__ == '__main__': print(multiprocessing.Pool(2).map(abs, [-1]))"
+    with Machines(FULL, start=False) as lab:
+        lab.up(1, prefix="python -m tests.portable.emulation", PYTHONPATH=str(ROOT))
+        output, errors = launch(lab, program, ZMESH_PER_HOST="/")
+    assert (output, "stayed local" in errors, "needs Linux" in errors) == ("[1]\n", True, True), errors
 
 
 def test_a_guarded_command_starts_another_one():

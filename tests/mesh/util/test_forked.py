@@ -505,6 +505,17 @@ def test_pools_leave_no_descriptor_or_process_and_survive_the_loss_of_their_temp
     """)
 
 
+def test_a_pool_with_one_worker_goes_on_with_actors_if_its_template_is_killed(run):
+    script = """
+        rate = 2
+        with Executor(1) as executor:
+            call = executor.submit(lambda: os.kill(os.getppid(), signal.SIGKILL) or time.sleep(600))
+            assert isinstance(call.exception(), BrokenProcessPool)
+            assert executor.submit(lambda: rate).result() == 2
+    """
+    run(script, forks=False)
+
+
 def test_a_default_timeout_of_sockets_does_not_reach_the_pool(run):
     run("""
         import multiprocessing, socket
