@@ -78,6 +78,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "code_names",
         "definitions",
         "foreign_classes",
+        "host_paths",
         "importability",
         "module_inheritance",
         "module_state",
