@@ -83,13 +83,10 @@ class Completions:
             self._signals.put(None)
 
     def wait_for(self, future: ItemFuture[Any], deadline: float | None) -> None:
-        """Wait until a future is done. Raise TimeoutError at the deadline."""
+        """Wait until a future is done. Raise `queue.Empty` at the deadline; a signal handler may raise TimeoutError."""
         while not future.is_done:
             self.refusals.check_wait(deadline)
-            try:
-                self._signals.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
-            except Empty:
-                raise TimeoutError from None
+            self._signals.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
 
 
 type AnyFuture[R] = futures.Future[R] | ItemFuture[R]
@@ -134,7 +131,10 @@ def iter_results[R](
 def _result[R](item: "AnyFuture[R]", deadline: float | None, completions: Completions) -> R:
     try:
         if isinstance(item, ItemFuture):
-            completions.wait_for(item, deadline)
+            try:
+                completions.wait_for(item, deadline)
+            except Empty:
+                raise TimeoutError from None
             return item.outcome()
         return item.result(None if deadline is None else deadline - monotonic())
     except BaseException:

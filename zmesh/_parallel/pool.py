@@ -153,7 +153,7 @@ class IMapIterator:
                     self._futures.put(None)
                     raise StopIteration
                 self._completions.wait_for(self._head, deadline)
-            except queue.Empty, TimeoutError:
+            except queue.Empty:
                 raise PoolTimeoutError from None
             future, self._head = self._head, None
         self._completions.refusals.verify()

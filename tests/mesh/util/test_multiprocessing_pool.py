@@ -4,6 +4,8 @@ import itertools
 import multiprocessing
 import os
 import pathlib
+import signal
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any
@@ -96,6 +98,26 @@ def test_a_result_stays_available_after_a_multiprocessing_timeout_error(pool: Po
         result.successful()
     (tmp_path / "go").touch()
     assert result.get() is None
+    assert list(results) == [None]
+
+
+@pytest.mark.parametrize("method", ["imap", "imap_unordered"])
+def test_the_timeout_error_of_a_signal_handler_passes_through_imap(pool, tmp_path, method):
+    def expire(*_):
+        raise TimeoutError("alarm")
+
+    results = getattr(pool, method)(wait_for, [tmp_path / "go"])
+    with pytest.raises(multiprocessing.TimeoutError):
+        results.next(0.05)
+    previous = signal.signal(signal.SIGUSR1, expire)
+    timer = threading.Timer(0.2, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
+    try:
+        with pytest.raises(TimeoutError, match="alarm"):  # noqa: PT012
+            timer.start()
+            next(results)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+        (tmp_path / "go").touch()
     assert list(results) == [None]
 
 
