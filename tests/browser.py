@@ -8,13 +8,13 @@ import base64
 import itertools
 import json
 import os
-import select
 import shutil
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from multiprocessing.connection import wait
 from typing import Any
 
 from tests.until import HANGS_S
@@ -61,7 +61,7 @@ class Browser:
 
     def _next(self, deadline: float) -> dict[str, Any]:
         while b"\0" not in self._buffer:
-            assert select.select([self._read], [], [], max(0.0, deadline - time.monotonic()))[0], "the browser hangs"
+            assert wait([self._read], max(0.0, deadline - time.monotonic())), "the browser hangs"
             chunk = os.read(self._read, 1 << 20)
             assert chunk, "the browser has ended"
             self._buffer += chunk

@@ -3,10 +3,10 @@
 import os
 import pty
 import re
-import select
 import signal
 import termios
 import warnings
+from multiprocessing.connection import wait
 
 
 class Window:
@@ -25,7 +25,7 @@ class Window:
     def read_until(self, mark: bytes) -> bytes:
         """Return the output up to a marker."""
         while mark not in self._buffer:
-            assert select.select([self.terminal], [], [], 60)[0], self._buffer
+            assert wait([self.terminal], 60), self._buffer
             self._buffer += os.read(self.terminal, 4096)
         output, _, self._buffer = self._buffer.partition(mark)
         return output
