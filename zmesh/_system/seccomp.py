@@ -36,6 +36,7 @@ class _Call(NamedTuple):
     empty_flags: int | None = None  # the argument with AT_EMPTY_PATH, if the C library implements `fstat` with this
 
 
+KERNEL_DIRECTORIES = ("/dev", "/proc", "/sys")  # a write there changes no file
 _AT_SYMLINK_NOFOLLOW = 0x100
 _PLAIN, _AT = ((None, 0),), ((0, 1),)
 _CALLS = {

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.share.guard import Guard
 
 _STATUS_BYTES = 32 << 10
-_SCRATCH = ("/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp")
+_SCRATCH = ("/run", "/tmp", "/var/tmp")
 
 
 class Shared:
@@ -158,10 +158,13 @@ class Shared:
         Raises:
             OSError: This host cannot do that.
         """
+        from zmesh._system.seccomp import KERNEL_DIRECTORIES
+
         with self._guard_lock:
             guard = self._start_guard()
         users = [os.getcwd(), sys.path[0], *map(self.locate, self.share.roots if self.share else ())]
-        others = [*_SCRATCH, *map(os.environ.get, ("TMPDIR", "XDG_CACHE_HOME")), sys.prefix, *self._directories]
+        others = [*KERNEL_DIRECTORIES, *_SCRATCH, sys.prefix, *self._directories]
+        others += [os.environ.get(name, "") for name in ("TMPDIR", "XDG_CACHE_HOME")]
         given = dict.fromkeys(filter(None, others), False) | dict.fromkeys([os.sep, *users], True)
         given |= dict.fromkeys(exceptions, False)
         guard.tell("protect", given | {os.path.realpath(path): value for path, value in given.items()})
