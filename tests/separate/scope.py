@@ -96,6 +96,7 @@ ONE_HOST = {
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
         "tests/train/test_collective.py::test_a_member_keeps_its_store",  # only one host uses a file
         "tests/train/test_torch.py::test_ranks_on_one_node_share_a_store",
+        "tests/train/test_trial_files.py::test_each_trial_has_its_own_files[one host]",  # unsynced files stay there
     ),
     "a directory whose name is not UTF-8 cannot be shared": (
         "tests/cli/test_map.py::test_jobs_run_in_a_directory_whose_name_is_not_utf8",
