@@ -216,6 +216,22 @@ def test_results_have_the_programs_paths(site):
     finish(site.program(program.replace("LIMIT", repr(site.limit)), before="printf x >in; touch helper.py", share=""))
 
 
+def test_a_pool_finds_files_beside_a_module(site):
+    program = """
+        write("beside.py", (
+            "import os, pathlib\\n"
+            "FOLDER, PATHS = pathlib.Path(__file__).parent, {'in': os.path.abspath('in'), 'count': 0}\\n"
+            "def load(_): return (FOLDER / 'in').read_text() + open(PATHS['in']).read() * PATHS['count']"
+        ))
+        import beside
+        beside.PATHS["count"] = 2
+        for host in 1, 2:
+            with zmesh.Executor(1, options={"resources": {f"h{host}": 1}}) as executor:
+                assert executor.submit(beside.load, 0).result() == "xxx"
+    """
+    finish(site.program(program, before="printf x >in", share=""))
+
+
 def test_other_hidden_directories_stay_the_hosts(site):
     program = """
         def fill(*names):

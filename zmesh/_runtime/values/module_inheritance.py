@@ -120,7 +120,9 @@ class Heir:
         here, there = pathlib.PurePath(str(module.__file__)), pathlib.PurePath(state.path)
         while here.name == there.name != "":
             here, there = here.parent, there.parent
-        if here != there:
+        if here != there and there == there.parent:  # this host has the driver's whole path below another directory
+            self._places[str(here)] = ""
+        elif here != there:
             self._places |= dict.fromkeys((str(here), str(there)), f"\0{hash(there)}")
         self._update_all(module, state.variables)
         for key in vars(module).keys() - state.names:  # the program has deleted them
