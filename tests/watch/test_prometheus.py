@@ -15,6 +15,7 @@ from tests.mesh.nodes import nodes_in
 from tests.until import until
 from tests.watch.members import MEMBERS, NODE
 from zmesh._core.monitoring.rows import merge
+from zmesh._runtime.monitoring import series as process_series
 from zmesh._wire.rows import (
     FunctionStats,
     MetricSample,
@@ -166,7 +167,9 @@ def test_the_counts_of_a_remote_client_outlive_it(tmp_path):
 
 @pytest.fixture(scope="module")
 def text():
-    with zmesh.init("local", num_cpus=1):
+    with pytest.MonkeyPatch.context() as patch, zmesh.init("local", num_cpus=1):
+        patch.setattr(process_series, "_table", None)  # a process keeps its metrics, and these conflict with each other
+        patch.setattr(process_series, "_memory", b"")
         zmesh.get(zmesh.remote(len).remote("a"))
         visits = Counter("visits", tag_keys=("node", "zmesh_node"))
         visits.inc(1, {"node": "x", "zmesh_node": "z"})

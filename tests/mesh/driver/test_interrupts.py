@@ -116,7 +116,7 @@ def test_ctrl_c_at_an_idle_prompt_prints_no_traceback() -> None:
     """
     pid, terminal = pty.fork()
     if not pid:
-        os.execv(sys.executable, [sys.executable, "-q"])
+        os.execve(sys.executable, [sys.executable, "-q"], os.environ | {"PYTHON_BASIC_REPL": "1"})  # it never redraws
     output = b""
 
     def wait_for_prompts(prompts: int, seconds: float) -> bool:
