@@ -84,6 +84,7 @@ _ABSENT = {
     (mmap,): "MADV_REMOVE MADV_HUGEPAGE MADV_NOHUGEPAGE MADV_DONTFORK MADV_DONTDUMP MAP_POPULATE",
     (resource,): "prlimit RUSAGE_THREAD RLIMIT_MSGQUEUE RLIMIT_NICE RLIMIT_RT RLIMIT_SIGPENDING",
 }
+os.process_cpu_count = os.cpu_count  # as wherever `sched_getaffinity` is absent
 for _modules, _prefixes in _ABSENT.items():
     for _module in _modules:
         for _name in [name for name in vars(_module) if name.startswith(tuple(_prefixes.split()))]:
