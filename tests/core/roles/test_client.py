@@ -8,7 +8,7 @@ import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker, describe, died
 from zmesh._core.effects import Connect, Disconnect, Exit, Interrupt, Recycle, Resolved, Show, Warn
-from zmesh._core.records import LEASED, NOT_STARTED, Entry, Inputs, Task
+from zmesh._core.records import IS_UNLISTED, LEASED, NOT_STARTED, Entry, Inputs, Task
 from zmesh._core.roles.blocking import CALL_WAIT_S
 from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.roles.worker import WorkerCore
@@ -97,6 +97,17 @@ def test_finished_task_with_a_lost_result_reruns_without_using_a_retry(driver: D
     driver.receive(NODE, died(W, task, over=True))
     driver.pass_time(DRAIN_S)
     assert (task.status, task.attempt) == (m.PENDING, 0)
+
+
+@pytest.mark.parametrize("over", [False, True])
+def test_owner_leaves_it_to_the_host_to_count_a_cancelled_task_that_had_started(driver: Driver, over: bool) -> None:
+    task = driver.submit()
+    driver.steal()
+    driver.core.unresolved.cancel(task, driver.now, force=True)
+    driver.receive(NODE, died(W, task, over=over))
+    driver.pass_time(DRAIN_S)
+    name, _, attributes = task.value
+    assert (name, attributes) == ("TaskCancelledError", {IS_UNLISTED: True})
 
 
 def test_result_lost_with_its_worker_is_an_error_if_retries_are_disabled(driver: Driver) -> None:

@@ -296,7 +296,7 @@ class TaskLeases:
             self._victim.returned(thief, charged)
             self._tasks.resolve(charged, INLINE, None)
             charged = None
-        elif message.over and charged is not None and charged.spec.max_retries:
+        elif message.over and charged is not None and charged.spec.max_retries and not charged.cancelled:
             charged = None  # the task finished and only the result is lost, so the rerun does not use up a retry
         failed = [task for task in thief.leased.values() if task is charged or task.changed_input]
         self._requeue(thief, [task for task in thief.leased.values() if task not in failed], now)

@@ -148,7 +148,9 @@ class Recordings:
         record = self._record_of(worker)
         box = self._boxes.read(worker.slot)
         is_stopped_actor = reason in _INTENDED_KILLS and record.recording.actor
-        if box is not None and not (box.finished or is_stopped_actor or self._is_own_work(worker)):
+        # A cancelled task is interrupted too, so the kill may find it finished but not yet recorded.
+        is_over = box is not None and box.finished and (reason != "cancel" or record.recording.last_s > box.start_s)
+        if box is not None and not (is_over or is_stopped_actor or self._is_own_work(worker)):
             # Do not count an actor's lifetime as run time, because its method calls are timed separately.
             since = now if record.recording.actor else box.start_s
             outcome = CANCELLED if reason in _INTENDED_KILLS else DIED
