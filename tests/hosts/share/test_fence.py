@@ -180,7 +180,7 @@ def test_a_hidden_directory_that_a_call_names_is_the_programs(site, number, nami
 
 def test_results_have_the_programs_paths(site):
     program = """
-        import numpy, pandas, helper
+        import io, numpy, pandas, helper
         from zmesh.util.multiprocessing import Pool
         def paths():
             many = {os.path.abspath(f"\\udcff-{n}"): n for n in range(5000)}
@@ -203,7 +203,9 @@ def test_results_have_the_programs_paths(site):
             assert zmesh.get(locate.remote()) == os.path.abspath("in")
             assert not any(b"@share" in path.read_bytes() for path in Path("memo").rglob("*") if path.is_file())
         assert on(1, numpy.array, ["a"] * 3).tolist() == ["a"] * 3
+        assert on(1, lambda: io.StringIO("a")).read() == "a"
         for column in (
+            lambda items: io.StringIO(*items),
             lambda items: numpy.array(["a"] * 20_000 + items),
             lambda items: numpy.array(items * 3)[::2],
             lambda items: pandas.Series(items, dtype="string[pyarrow]").array,
@@ -211,7 +213,7 @@ def test_results_have_the_programs_paths(site):
             if LIMIT:
                 assert LIMIT in error_on(1, lambda: column([os.getcwd()]))
             else:
-                assert on(1, lambda: column([os.getcwd()]))[-1] == os.getcwd()
+                assert list(on(1, lambda: column([os.getcwd()])))[-1] == os.getcwd()
     """
     finish(site.program(program.replace("LIMIT", repr(site.limit)), before="printf x >in; touch helper.py", share=""))
 

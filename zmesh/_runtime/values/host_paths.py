@@ -16,6 +16,7 @@ from zmesh.exceptions import SerializationError
 
 PIECE_BYTES = 1 << 20  # of an array that are searched at a time
 _TEXT_ARRAY = rb"pyarrow|polars|\x8c.[US]\d+\x94"  # the last is a dtype of NumPy
+_TEXT_FILE = b"\x8c\x08StringIO"  # its position would no longer fit its text
 
 # In a driver: the prefixes that its workers have reported, each with the host's limit and the remedy.
 reported: dict[str, str] = {}
@@ -25,12 +26,15 @@ def restore(stream: Any, buffers: Sequence[Any], limits: Mapping[str, str]) -> b
     """Return a pickle whose strings lack these prefixes.
 
     Raises:
-        SerializationError: An array or a table holds such a path. Its layout does not allow a change of length.
+        SerializationError: An array, a table or a StringIO holds such a path. Its layout forbids a change of length.
     """
     data = bytes(stream)
     for prefix in sorted(limits, key=len, reverse=True):  # a real path may end with that of a link
         narrow, wide = (prefix.encode(encoding, "surrogatepass") for encoding in ("utf-8", "utf-32-le"))
         if narrow in data:
+            if _TEXT_FILE in data:
+                text = f"a value with a StringIO has paths in {prefix}, which only another host has"
+                raise SerializationError(f"{text}: return its getvalue(). {limits[prefix]}", "result")
             data = _without_prefix(data, prefix)
         if re.search(_TEXT_ARRAY, data) and any(_holds(part, narrow, wide) for part in (data, *buffers)):
             text = f"an array or a table has paths in {prefix}, which only another host has"
