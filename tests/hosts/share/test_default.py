@@ -34,6 +34,20 @@ def test_shell_jobs_use_all_hosts_and_the_directory(lab):
     assert lab.check(0, script, lab.project()).split() == ["host-1", "host-2", "home"]
 
 
+def test_a_client_with_a_numeric_address_asks_no_name_server(lab):
+    directory = lab.project("assert on(1, bytes.upper, b'a' * 2**23) == b'A' * 2**23")
+    lab.path(0, f"{directory}/sitecustomize.py").write_text(
+        "import sys\n"
+        "def note(event, arguments):\n"
+        "    if event == 'socket.getaddrinfo':\n"
+        f"        print(arguments[0], file=open('{directory}/names', 'a'), flush=True)\n"
+        "sys.addaudithook(note)\n"
+    )
+    names = lab.check(0, "python main.py; cat names", directory, PYTHONPATH=directory).split()
+    assert lab.address(1) in names
+    assert set(names) <= {lab.address(1), lab.address(2)}
+
+
 def test_the_repository_is_read_only_and_secrets_are_withheld_unless_the_directory_is_named(lab):
     program = """
         is_named = bool(os.environ.get("ZMESH_SHARE"))

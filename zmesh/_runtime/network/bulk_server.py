@@ -78,7 +78,9 @@ class BulkServer:
         self._bind(key)
 
     def _bind(self, key: CurveKeys) -> None:
-        router = tune(self._context.socket(zmq.ROUTER), self._host, wire.FRAME_BYTES_MAX)
+        # A remote client's host is a placeholder, which must not be sent to a name server.
+        host = "*" if self._port is None else self._host
+        router = tune(self._context.socket(zmq.ROUTER), host, wire.FRAME_BYTES_MAX)
         router.router_mandatory = True
         router.router_handover = True
         router.sndhwm = router.rcvhwm = 0  # no queue limit is needed, as receivers limit their outstanding requests
