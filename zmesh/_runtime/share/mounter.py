@@ -24,6 +24,7 @@ from zmesh._runtime.share.mount.calls import Calls, Future, start
 from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.filesystem import FileSystem
+from zmesh._runtime.share.mount.host import Supervisor
 from zmesh._runtime.share.mount.inputs import Inputs
 from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.locks import Locks
@@ -37,30 +38,6 @@ from zmesh._runtime.share.zones import Zone, Zones
 from zmesh._system import mounts
 
 _MOUNT_POINT = "@share"  # beside the run directories, whose names cannot contain "@"
-
-
-class _Node:
-    """See `host.Supervisor`."""
-
-    def __init__(self, control: Control, lanes: Lanes, origin: bytes) -> None:
-        self._control = control
-        self._lanes = lanes
-        self._origin = origin
-
-    def changes_input(self, pid: int, path: str) -> Future:
-        self._control.ask("changes_input", pid, path, then=(done := Future()).resolve)
-        done.then(lambda: self._lanes.follow_messages(self._origin))
-        return done
-
-    def writes_lost(self, problem: str) -> None:
-        self._control.notify("writes_lost", problem)
-
-    def explain_death(self, pid: int, detail: str) -> Future:
-        self._control.ask("explain_death", pid, detail, then=(done := Future()).resolve)
-        return done
-
-    def set_waiting(self, pids: set[int]) -> None:
-        self._control.notify("waiting", sorted(pids))
 
 
 class Mounter:
@@ -224,7 +201,7 @@ class Mounter:
         fenced = [*zones.fence.temporary, *(path for path, zone in zones.zones.items() if zone is Zone.FENCED)]
         fenced = [path for path in fenced if not any(is_below(path, root) for root in roots)]
         nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points), map(os.fsencode, fenced))
-        node, order = _Node(self._control, self._lanes, self._origin), Ordering(calls, device)
+        node, order = Supervisor(self._control, self._lanes, self._origin), Ordering(calls, device)
         listings, packs = self._listings, Packs(calls, self._blocks, self._listings)
         nodes.on_forgotten = listings.forgotten
         inputs, locks = Inputs(node), Locks(calls, device, node, order, listings)

@@ -21,7 +21,7 @@ class HolderFile:
             self._fd = _system.memory_file("zmesh-holders")
 
     def replace(self, name: bytes, node: bytes) -> bytes:
-        """See `sender.Holders`."""
+        """Record the new holder of a block, and return the previous one, or b""."""
         tag, offset = name[:_TAG_BYTES], int.from_bytes(name[_TAG_BYTES:]) % SLOTS * _SLOT_BYTES
         with contextlib.suppress(OSError):
             previous = os.pread(self._fd, _SLOT_BYTES, offset)

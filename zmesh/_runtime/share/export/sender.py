@@ -2,21 +2,15 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from zmesh._runtime.share import sealing
+from zmesh._runtime.share.export.holders import HolderFile
 from zmesh._runtime.share.protocol import ACKNOWLEDGED_BYTES_MIN, error_message
 from zmesh._runtime.share.window import Window
 
 UNACKNOWLEDGED_S = 3.0  # after this time, a block for a host that has stalled no longer holds up the others
 AVOID_S = 60.0  # a host that has not responded to another is not asked for blocks for this long
-
-
-class Holders(Protocol):
-    """Remembers which host last got each block."""
-
-    def replace(self, name: bytes, node: bytes) -> bytes:
-        """Record the new holder of a block, and return the previous one, or b""."""
 
 
 class Read(NamedTuple):
@@ -35,7 +29,7 @@ class Sender:
     A reply with neither data nor a node means that the host should have the block in its own cache.
     """
 
-    def __init__(self, holders: Holders, send: Callable[[bytes, list[Any]], None]) -> None:
+    def __init__(self, holders: HolderFile, send: Callable[[bytes, list[Any]], None]) -> None:
         self._holders = holders
         self._send = send
         self._window = Window()

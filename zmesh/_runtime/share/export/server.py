@@ -9,8 +9,9 @@ from typing import Any
 from zmesh._core.exit_limits import END_S
 from zmesh._runtime.share import protocol
 from zmesh._runtime.share.export.files import Files
+from zmesh._runtime.share.export.holders import HolderFile
 from zmesh._runtime.share.export.leases import Leases
-from zmesh._runtime.share.export.sender import Holders, Read, Sender
+from zmesh._runtime.share.export.sender import Read, Sender
 from zmesh._runtime.share.export.session import Session
 from zmesh._runtime.share.export.surveys import Surveys
 from zmesh._runtime.share.export.tree import Tree
@@ -37,7 +38,7 @@ class Server:
         self,
         tree: Tree,
         versions: Versions,
-        holders: Holders,
+        holders: HolderFile,
         send: Callable[[bytes, bytes], None],
         *,
         has_local_workers: bool = False,

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 from zmesh._base.bounded import BoundedDict
 from zmesh._runtime.share import protocol, sealing
+from zmesh._runtime.share.mount.cache import BlockCache
 from zmesh._runtime.share.mount.calls import Calls, Future, start
-from zmesh._runtime.share.mount.host import Cache
 from zmesh._runtime.share.mount.records import Contents
 
 IN_MEMORY_MAX = 192  # blocks
@@ -35,7 +35,7 @@ class Blocks:
         send: Called with another host's node and a frame.
     """
 
-    def __init__(self, calls: Calls, cache: Cache, send: Callable[[bytes, bytes], None]) -> None:
+    def __init__(self, calls: Calls, cache: BlockCache, send: Callable[[bytes, bytes], None]) -> None:
         self._calls = calls
         self._cache = cache
         self._send = send

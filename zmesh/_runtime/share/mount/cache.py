@@ -23,7 +23,10 @@ _HOLE = bytes(_PAGE_BYTES)
 
 
 class BlockCache:
-    """See `host.Cache`. Its directory may be deleted at any time. If that cannot be created, it stores nothing."""
+    """The sealed blocks on this host's disk. No method fails.
+
+    Its directory may be deleted at any time. If that cannot be created, it stores nothing.
+    """
 
     def __init__(self, root: str, bytes_max: int = BYTES_MAX) -> None:
         self._root = root
@@ -81,9 +84,10 @@ class BlockCache:
 
 
 class TwinFile:
-    """See `host.Twin`. It is a sparse, encrypted file without a name.
+    """A copy of what the kernel has cached of a file, against which changes in mapped pages are found.
 
-    Most files are never mapped, so failures wait for `read`. Only whole pages are stored, and one of zeros is a hole.
+    It is a sparse, encrypted file without a name. Most files are never mapped, so failures wait for `read`. Only whole
+    pages are stored, and one of zeros is a hole.
     """
 
     def __init__(self, directory: str) -> None:
@@ -123,7 +127,7 @@ class TwinFile:
                 self.write(size, bytes(-size % _PAGE_BYTES))
 
     def read(self, offset: int, size: int) -> bytes:
-        """Return the recorded contents."""
+        """Return the recorded contents, or raise OSError if any were lost."""
         if self._problem:
             note = f"it is mapped into memory, and this host cannot keep a copy of the part in use: {self._problem}"
             raise ExplainedError(errno.ENOSPC, note)

@@ -34,7 +34,7 @@ _DRAIN_POLL_S = 0.02
 
 
 class Device:
-    """See `host.Kernel`.
+    """The FUSE connection, and the processes that use it.
 
     Args:
         fd, helper_fd: Two descriptors of the connection. Closing one fails the requests that were read from it.
@@ -45,8 +45,8 @@ class Device:
         helper: A socket that is readable when `finish_job` has work to do.
     """
 
-    worker_of = staticmethod(mounts.mark_of)
-    mapped_pages = staticmethod(mounts.mapped_pages)
+    worker_of = staticmethod(mounts.mark_of)  # the worker to which a thread belongs, or which has started its process
+    mapped_pages = staticmethod(mounts.mapped_pages)  # it changes when the process maps a file
     is_dying = staticmethod(mounts.is_dying)
 
     def __init__(self, fd: int, helper_fd: int, keeper: socket.socket, cleanup: contextlib.ExitStack) -> None:
@@ -92,29 +92,29 @@ class Device:
             return
 
     def drop_pages(self, node: int) -> Future:
-        """Start to drop the pages of a file."""
+        """Start to write back a file's changed pages, and to remove all from the page cache."""
         return self._start_job("notify", fuse.drop_pages(node))
 
     def drop_other_pages(self, node: int, start: int, end: int) -> list[Future]:
-        """See `host.Kernel`."""
+        """Like `drop_pages`, except for those with a range of bytes, which a write may have locked."""
         before, after = start - start % mmap.PAGESIZE, end + -end % mmap.PAGESIZE
         ranges = [(0, before), (after, 0)] if before else [(after, 0)]
         return [self._start_job("notify", fuse.drop_pages(node, *part)) for part in ranges]
 
     def store_pages(self, node: int, data: bytes, offset: int) -> Future:
-        """See `host.Kernel`."""
+        """Put a few bytes into the page cache. If they are beyond the size that the kernel assumes, that grows."""
         return self._start_job("notify", fuse.store_pages(node, data, offset))
 
     def maps_for_writing(self, thread: int, inode: int, name: bytes) -> Future:
-        """See `host.Kernel`."""
+        """Find out whether a thread's process has a shared, writable mapping of a file."""
         return self._start_job("maps_for_writing", thread, inode, name)
 
     def libraries_of(self, thread: int) -> Future:
-        """See `host.Kernel`."""
+        """Find the inodes of the files whose code a thread's process has mapped."""
         return self._start_job("libraries_of", thread)
 
     def is_reading_link(self, thread: int) -> Future:
-        """See `host.Kernel`."""
+        """Find out whether a thread waits in `readlink`, rather than to follow a link. None means unknown."""
         return self._start_job("is_reading_link", thread)
 
     def _start_job(self, name: str, *arguments: Any) -> Future:

@@ -16,9 +16,10 @@ from collections import deque
 from zmesh._runtime.share import protocol
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.blocks import Blocks
+from zmesh._runtime.share.mount.cache import BlockCache
 from zmesh._runtime.share.mount.calls import Calls, Future
+from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.host import Cache, Kernel
 from zmesh._runtime.share.mount.inputs import Inputs
 from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.locks import Locks
@@ -55,8 +56,8 @@ class Files:
     def __init__(
         self,
         calls: Calls,
-        kernel: Kernel,
-        cache: Cache,
+        kernel: Device,
+        cache: BlockCache,
         *,
         blocks: Blocks,
         listings: Listings,

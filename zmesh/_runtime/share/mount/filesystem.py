@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from zmesh._runtime.share.fenced_nodes import FencedNodes, Handler
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Calls, start
+from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.host import Kernel, Supervisor
+from zmesh._runtime.share.mount.host import Supervisor
 from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
 from zmesh._runtime.share.mount.nodes import Nodes
@@ -30,7 +31,7 @@ class FileSystem:
     def __init__(
         self,
         calls: Calls,
-        kernel: Kernel,
+        kernel: Device,
         supervisor: Supervisor,
         *,
         nodes: Nodes,

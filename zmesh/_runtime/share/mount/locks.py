@@ -13,8 +13,9 @@ from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.share.locks import Lock, LockTable
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Calls, Future
+from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.host import Kernel, Supervisor
+from zmesh._runtime.share.mount.host import Supervisor
 from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.order import Ordering
 from zmesh._runtime.share.mount.records import File, Node, Worker
@@ -52,7 +53,7 @@ class Locks:
     """The locks of one mount."""
 
     def __init__(
-        self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering, listings: Listings
+        self, calls: Calls, kernel: Device, supervisor: Supervisor, order: Ordering, listings: Listings
     ) -> None:
         self._listings = listings
         self._calls = calls

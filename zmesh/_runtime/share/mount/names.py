@@ -12,9 +12,9 @@ from zmesh._base.dataclass import dataclass, field
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Calls, Future
+from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.host import Kernel
 from zmesh._runtime.share.mount.inputs import Inputs
 from zmesh._runtime.share.mount.listings import KERNEL_S, Entry, Listing, Listings
 from zmesh._runtime.share.mount.nodes import Nodes
@@ -48,7 +48,7 @@ class Names:
     def __init__(
         self,
         calls: Calls,
-        kernel: Kernel,
+        kernel: Device,
         *,
         nodes: Nodes,
         listings: Listings,

@@ -16,7 +16,7 @@ from math import inf
 from typing import Any
 
 from zmesh._runtime.share.mount.calls import Calls, Future
-from zmesh._runtime.share.mount.host import Kernel
+from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.records import File, Node, Worker
 from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, shown
 
@@ -27,7 +27,7 @@ _STUCK_S = 5.0
 class Ordering:
     """The sequences of one mount's workers."""
 
-    def __init__(self, calls: Calls, kernel: Kernel) -> None:
+    def __init__(self, calls: Calls, kernel: Device) -> None:
         self._calls = calls
         self._kernel = kernel
         self._sequences = itertools.count(1)

@@ -6,8 +6,8 @@ from math import inf
 from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
+from zmesh._runtime.share.mount.cache import TwinFile
 from zmesh._runtime.share.mount.calls import Calls, Future
-from zmesh._runtime.share.mount.host import Twin
 from zmesh._runtime.share.protocol import APPEND, HASHED_BYTES_MAX, READ, WRITE, Attributes, ExplainedError
 from zmesh._runtime.share.sealing import KEY_BYTES
 
@@ -71,8 +71,8 @@ class Node:
     writes: int = 0  # how many changes have been sent without waiting
     confirmed_writes: int = 0
     revoke: Callable[[int], None] | None = None  # makes the kernel forget the attributes, if it may keep them
-    twin: Twin | None = None
-    unmapped_in: tuple[int, int] = (0, 0)  # a thread that did not map it, and its `Kernel.mapped_pages` then
+    twin: TwinFile | None = None
+    unmapped_in: tuple[int, int] = (0, 0)  # a thread that did not map it, and its `Device.mapped_pages` then
     has_pages: bool = False  # whether the kernel has got any since they were last dropped
     dropping: Future | None = None  # the latest request for that
     holders: int = 0  # see `Ordering.holding`

@@ -13,7 +13,8 @@ import msgpack
 
 from zmesh._core.exit_limits import END_S, WRITES_END_S
 from zmesh._runtime.share.mount.calls import Calls
-from zmesh._runtime.share.mount.host import Kernel, Supervisor
+from zmesh._runtime.share.mount.device import Device
+from zmesh._runtime.share.mount.host import Supervisor
 from zmesh._runtime.share.mount.listings import Listings
 from zmesh._runtime.share.mount.order import Ordering
 from zmesh._runtime.share.mount.records import File, Node, Task, Ticket, Worker
@@ -34,7 +35,7 @@ class Workers:
     """
 
     def __init__(
-        self, calls: Calls, kernel: Kernel, supervisor: Supervisor, order: Ordering, listings: Listings
+        self, calls: Calls, kernel: Device, supervisor: Supervisor, order: Ordering, listings: Listings
     ) -> None:
         self._listings = listings
         self.waiting: Callable[[bool], set[int]] = lambda counts_reads: set()
