@@ -30,27 +30,20 @@ def reading(path: str) -> Iterator[BinaryIO]:
     finally:
         if _system.may_be_locked(fd):
             _kept.append((_identity(os.fstat(fd)), fd))
-            close_unneeded()
+            _close_unneeded()
         else:
             os.close(fd)
 
 
-def open_files() -> set[tuple[int, int]]:
-    """Return the device and inode of each file that this process has open, other than in this module."""
-    identities = set()
+def _close_unneeded() -> None:
+    """Close the files that only this module still has open."""
+    entries, in_use = list(_kept), set()
     for fd in _system.open_descriptors().keys() - {fd for _, fd in list(_kept)}:
         with contextlib.suppress(OSError):
-            identities.add(_identity(os.fstat(fd)))
-    return identities
-
-
-def close_unneeded() -> None:
-    """Close the files that only this module still has open."""
-    if entries := list(_kept):
-        in_use = open_files()
-        for identity, fd in entries:
-            if identity not in in_use and _take((identity, fd)):
-                os.close(fd)
+            in_use.add(_identity(os.fstat(fd)))
+    for identity, fd in entries:
+        if identity not in in_use and _take((identity, fd)):
+            os.close(fd)
 
 
 def _take_kept(path: str) -> int | None:

@@ -186,7 +186,10 @@ class WorkerFiles:
         return self.cache.get(name, build)
 
     def launcher_copy(self, digest: str, oid: bytes) -> str:
-        """Return the copy of a package that all jobs share."""
+        """Return the copy of `working_dir` in which the `py_executable` command starts.
+
+        All jobs use the same copy, so they share any packages that the command installs in that directory.
+        """
         package = self.unpacked(digest, oid)
         return self.cache.get(f"{WORK}{digest}-launcher", lambda path: copy_tree(package, path))
 

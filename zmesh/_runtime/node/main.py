@@ -24,7 +24,6 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
 from zmesh._runtime.autoscaling.pool_commands import run_for_pool
 from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
-from zmesh._runtime.files.node import has_job_files
 from zmesh._runtime.host import addresses, capacity, conda, descriptors, machine, packages, trace
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock, open_pidfd
@@ -171,7 +170,7 @@ class Node:
             release=self._segments.release,
             segment_state=self._segments.accounting.state,
             has_segments=lambda peer: bool(self._segments.segments_of(peer)),
-            has_job_files=has_job_files,
+            has_job_files=_has_job_files,
             address=lambda: self._mesh.address if self._mesh is not None and not self._mesh.guest else None,
             announce=self._announce,
             members=lambda: self._mesh.describe(monotonic()) if self._mesh is not None else [],
@@ -706,6 +705,13 @@ def _dashboard(
     process = DashboardProcess(record["name"], settings["dashboard"], poller, timers, log_line)
     record["dashboard"] = process.address
     return process
+
+
+def _has_job_files(copy: bytes) -> bool:
+    """Return whether a submitted command has left files that have yet to be fetched."""
+    from zmesh._runtime.files.jobs import copies  # most nodes never ask
+
+    return copies.awaits_fetch(os.fsdecode(copy))
 
 
 def _close_all(descriptors: "queue.SimpleQueue[int]") -> None:

@@ -275,7 +275,7 @@ class Shared:
         return self.share is not None and self.share.contains(path) and self.locate(path) == path
 
     def locate(self, path: str) -> str:
-        """Return where this host has a path of the program's machine."""
+        """Return where this host has a path of the program's machine. It differs only on a host with limits."""
         moved = self.view.moved.items()
         return next((here + path[len(there) :] for there, here in moved if is_below(path, there)), path)
 
@@ -287,7 +287,7 @@ class Shared:
             return {f"{path}/": self._limit for top in tops for path in (top, os.path.realpath(top))}
 
     def working_directory(self, path: str) -> str:
-        """Return where tasks run if the program is in this directory."""
+        """Return where tasks and commands run if the program is in this directory."""
         return self.substitutes.get(path) or self.locate(path)
 
     def is_in_snapshot(self, path: str) -> bool:

@@ -152,7 +152,7 @@ class Environment:
             if "working_dir" in description:
                 # The interpreter was launched from a cached copy of `working_dir`, and may be installed inside it.
                 # Requesting that copy again locks it, so that it is not evicted while this worker lives.
-                self.launch_directory(*description["working_dir"])
+                self.files.launcher_copy(*description["working_dir"])
         installed: list[str] = []
         if "pip" in description:
             lines, contents = description["pip"]
@@ -181,13 +181,6 @@ class Environment:
                 envs.load_hook(description["worker_process_setup_hook"])()
             except Exception as error:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
-
-    def launch_directory(self, digest: str, oid: bytes) -> str:
-        """Return the copy of `working_dir` in which the `py_executable` command starts.
-
-        All jobs use the same copy, so they share any packages that the command installs in that directory.
-        """
-        return self.files.launcher_copy(digest, oid)
 
     def _working_dir(self, description: Mapping[str, Any], package: str) -> str:
         """Return the original of the `working_dir` if it is shared, or is a submitted job's here. Otherwise a copy."""

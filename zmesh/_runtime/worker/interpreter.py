@@ -85,11 +85,8 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
     try:
         if launcher.working_dir:
             digest, oid = launcher.working_dir
-            os.chdir(
-                Environment(lambda oid: fetch_in_child(worker.directory, oid)).launch_directory(
-                    digest, bytes.fromhex(oid)
-                )
-            )
+            files = Environment(lambda oid: fetch_in_child(worker.directory, oid)).files
+            os.chdir(files.launcher_copy(digest, bytes.fromhex(oid)))
         elif is_trusted(launcher.directory, -1):
             os.chdir(launcher.directory)
         probe = subprocess.run(

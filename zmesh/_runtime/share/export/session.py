@@ -11,7 +11,7 @@ from collections.abc import Generator
 
 from zmesh._base.bounded import BoundedDict
 from zmesh._runtime.share import protocol
-from zmesh._runtime.share.export import patches
+from zmesh._runtime.share.export import outside, patches
 from zmesh._runtime.share.export.files import File, Files
 from zmesh._runtime.share.export.tree import Link, Tree
 from zmesh._runtime.share.locks import Lock
@@ -72,7 +72,7 @@ class Session:
 
     def outside(self, path: bytes) -> bool | bytes:
         """See `outside.look_up`."""
-        return self._tree.outside(path)
+        return outside.look_up(self._tree.share, path)
 
     def access(self, path: bytes, mode: int) -> None:
         """Check permissions, as `os.access` does."""

@@ -16,7 +16,6 @@ from typing import NamedTuple
 from zmesh._base.bounded import BoundedDict
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh._options.limits import SHARE_VARIABLE
-from zmesh._runtime.share.export import outside
 from zmesh._runtime.share.export.identities import Identities
 from zmesh._runtime.share.fence import Fence
 from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of, is_below, matched_form, shown
@@ -52,7 +51,7 @@ class Tree:
     """
 
     def __init__(self, share: Share, secrets: Iterable[str]) -> None:
-        self._share = share
+        self.share = share
         self._roots = {*map(os.fsencode, share.roots)}
         self.identities = Identities()
         for root in share.roots:  # the first directory's disk keeps its inode numbers
@@ -100,7 +99,7 @@ class Tree:
     def _refuse_repository(self, path: bytes) -> None:
         """Refuse a change to a repository of the user's, whose hooks would run on this machine."""
         root = self._root_of(path)
-        if not (match := _REPOSITORY.search(path, len(root))) or self._share.is_named(os.fsdecode(path)):
+        if not (match := _REPOSITORY.search(path, len(root))) or self.share.is_named(os.fsdecode(path)):
             return
         repository = path[: match.end()]
         if match.start() > len(root) and not os.path.lexists(repository):
@@ -203,12 +202,12 @@ class Tree:
         try:
             is_ignored = self._rules[root].matches(os.fsdecode(path[1:]), is_directory=is_directory)
             for link, target in self._rules[root].links.items():
-                if self._share.contains(target):
+                if self.share.contains(target):
                     raise ConfigError(f"{link} is a link to a file that tasks could change. Replace it with a copy")
         except (OSError, ConfigError) as error:
             problem = str(error).removeprefix("runtime_env: ")
             raise ExplainedError(errno.EIO, f"{shown(path)} cannot be shared: {problem}", fails_task=True) from None
-        if is_ignored and is_secret(os.fsdecode(path)) and not self._share.is_named(os.fsdecode(path)):
+        if is_ignored and is_secret(os.fsdecode(path)) and not self.share.is_named(os.fsdecode(path)):
             return f"it may hold secrets. To share it, add {shown(os.path.dirname(path))} to {SHARE_VARIABLE}"
         return f"{_IGNORE_FILE} lists it" if is_ignored else self._withheld.get(path, "")
 
@@ -216,7 +215,7 @@ class Tree:
         """See `Listed.special`."""
         self.why_hidden(directory + b"/" + os.fsencode(_IGNORE_FILE), False)  # reads the rules, or says why it cannot
         patterns = [f".*/{re.escape(_IGNORE_FILE)}", *self._patterns_in(directory)]
-        if not self._share.is_named(os.fsdecode(directory)):
+        if not self.share.is_named(os.fsdecode(directory)):
             patterns.append(r".*/\.git(/.*)?")
         return f"(?si:{'|'.join(patterns)})"
 
@@ -262,36 +261,27 @@ class Tree:
         """Read the ignore files again when they are next needed."""
         self._expiry_s = 0.0
 
-    def outside(self, path: bytes) -> bool | bytes:
-        """See `outside.look_up`."""
-        return outside.look_up(self._share, path)
-
     def link_created(self, target: bytes) -> None:
         """Note that a task has created a link. If that leaves the shared directories, it means the host's own file."""
-        self._note_target(target, is_own=True)
-
-    def _note_target(self, target: bytes, *, is_own: bool) -> bool:
-        """A copy of one of the program's links is not the task's own."""
-        is_own = self._is_own_target.setdefault(target, is_own)
-        return is_own
+        self._is_own_target.setdefault(target, True)  # a copy of one of the program's links is not the task's own
 
     def link_target(self, path: bytes, target: bytes) -> Link:
         """Return a symbolic link with the target that leads to the same file on other hosts, if there is one."""
         joined = os.path.join(os.path.dirname(path), target)
-        if self._share.contains(os.fsdecode(plain := os.path.normpath(joined))):
-            aliased = map(os.fsencode, self._share.aliases.values())  # hosts have other directories above an alias
+        if self.share.contains(os.fsdecode(plain := os.path.normpath(joined))):
+            aliased = map(os.fsencode, self.share.aliases.values())  # hosts have other directories above an alias
             return Link(plain if any(is_below(path, top) and not is_below(plain, top) for top in aliased) else target)
         real = os.path.realpath(joined)
-        if self._share.contains(os.fsdecode(real)):
+        if self.share.contains(os.fsdecode(real)):
             return Link(real)
         is_interpreter = os.path.isfile(os.path.dirname(path) + b"/../pyvenv.cfg")  # each host has its own
-        fence = Fence(*self._share.fence) if self._share.fence else None
+        fence = Fence(*self.share.fence) if self.share.fence else None
         is_per_host = fence and any(is_below(plain, os.fsencode(top)) for top in fence.per_host)
         if (
             is_interpreter
             or is_per_host
             or os.path.dirname(plain) == b"/dev"
-            or self._note_target(target, is_own=False)
+            or self._is_own_target.setdefault(target, False)
         ):
             return Link(target)
         directory = real if os.path.isdir(real) else os.path.dirname(real)
@@ -317,7 +307,7 @@ class Tree:
 
     def _reload(self) -> None:
         self._expiry_s = monotonic() + RULES_S
-        self._rules = {root: rules_of(os.fsdecode(root), self._share.named) for root in self._roots}
+        self._rules = {root: rules_of(os.fsdecode(root), self.share.named) for root in self._roots}
         self._identities, self._visible = {}, set()
         for path, reason in self._withheld.items():
             with contextlib.suppress(OSError):
