@@ -4,6 +4,7 @@ A coroutine continues as soon as its reply is handled, before the next one is. S
 which the export has replied, which asyncio would not guarantee.
 """
 
+import contextlib
 import errno
 import itertools
 from collections.abc import Callable, Coroutine, Generator
@@ -112,6 +113,13 @@ class Calls:
     def hurry(self) -> None:
         """Stop waiting for further requests."""
         self._is_urgent = True
+
+    async def settle(self, reply: Future | None) -> None:
+        """Wait for a request that was posted, if it is outstanding. Whoever has posted it reports its error."""
+        if reply is not None and not reply.is_done:
+            self.hurry()
+            with contextlib.suppress(OSError):
+                await reply
 
     def sleep(self, seconds: float) -> Future:
         """Return a future that is done after some time."""

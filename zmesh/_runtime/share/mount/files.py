@@ -4,7 +4,6 @@ A small file is opened for reading from the cache. Opening for writing, writing 
 confirmed them. The end of a task, `fsync` and an actor's `close` wait for that.
 """
 
-import contextlib
 import errno
 import functools
 import itertools
@@ -496,10 +495,8 @@ class Files:
             file.last_write, file.last_flush, file.unflushed_bytes = None, flushing, 0
         if publishes and file.is_unpublished:
             file.is_unpublished, file.last_flush = False, self._calls.call("publish")
-        if waits and file.last_flush is not None and not file.last_flush.is_done:
-            self._calls.hurry()
-            with contextlib.suppress(OSError):  # it is in `unreported`
-                await file.last_flush
+        if waits:
+            await self._calls.settle(file.last_flush)  # its error is in `unreported`
         unreported, file.unreported = file.unreported, None
         if unreported is not None:
             raise unreported

@@ -1,6 +1,5 @@
 """The kernel's requests about names and attributes. Each public coroutine handles the request of that name."""
 
-import contextlib
 import errno
 import os
 import stat
@@ -132,7 +131,7 @@ class Names:
         if entry.pending is not None and entry.node is not None:
             if parent.children.get(name) is entry.node:
                 return self._nodes.refer(entry.node)
-            await self._settle(entry.pending)
+            await self._calls.settle(entry.pending)
             return await self._find(parent, name, worker)
         if entry.attributes is None:
             raise (entry.error or error_of(errno.ENOENT)).with_traceback(None)
@@ -145,11 +144,6 @@ class Names:
             listing.is_being_read = False
             self._packs.fetch(parent, [name])
         return await self._listings.look(parent, name)
-
-    async def _settle(self, reply: Future) -> None:
-        self._calls.hurry()
-        with contextlib.suppress(OSError):  # it fails the task that has made the change
-            await reply
 
     def _revoke(self, number: int) -> None:
         self._kernel.reply(fuse.drop_attributes(number))
@@ -405,8 +399,7 @@ class Names:
     async def _page_of(self, directory: Node, listing: Listing) -> _Page:
         records, singles = listing.records, dict(listing.singles)
         for entry in singles.values():
-            if entry.pending is not None:
-                await self._settle(entry.pending)
+            await self._calls.settle(entry.pending)
         if any(entry.is_doubtful for entry in singles.values()):
             return _Page()
         entries = [(name, directory.attributes.inode, stat.S_IFDIR) for name in (b".", b"..")]

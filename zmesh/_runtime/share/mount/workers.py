@@ -79,7 +79,7 @@ class Workers:
             return _take_status(worker, ticket)
         if offset in (Status.POLL, Status.AWAIT_TICKETS):
             if offset == Status.AWAIT_TICKETS:
-                await self._await_last_request(worker)
+                await self._calls.settle(worker.last_request)
             return bytes(msgpack.packb(_take_confirmed(worker)))
         if offset == Status.NEWS:
             self._listings.outdate_for(worker)
@@ -118,7 +118,7 @@ class Workers:
 
     async def _settle(self, worker: Worker, status_file: Node) -> bytes:
         await self._order.write_back(worker, status_file)
-        await self._await_last_request(worker)
+        await self._calls.settle(worker.last_request)
         if worker.failure is None or worker.is_told:
             return b""
         worker.is_told = True
@@ -152,7 +152,7 @@ class Workers:
 
     async def _resume(self, worker: Worker) -> None:
         if worker.failure is not None:
-            await self._await_last_request(worker)
+            await self._calls.settle(worker.last_request)
             if worker.failure not in worker.errors:  # or it has yet to fail a task
                 self._order.restart(worker)
 
@@ -164,13 +164,7 @@ class Workers:
         for node in {*worker.mappable.values()}:
             await self._order.drop_pages(node)
         await self._order.await_write_backs(worker)
-        await self._await_last_request(worker)
-
-    async def _await_last_request(self, worker: Worker) -> None:
-        if worker.last_request is not None and not worker.last_request.is_done:
-            self._calls.hurry()
-            with contextlib.suppress(OSError):  # it has been noted
-                await worker.last_request
+        await self._calls.settle(worker.last_request)
 
     async def drain(self, pid: int, spared_thread: int = 0) -> None:
         """Give more time to a worker that is about to be killed at exit, for as long as it writes.
