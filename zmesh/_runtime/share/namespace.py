@@ -182,13 +182,19 @@ def finish(link: socket.socket) -> None:
             raise OSError(f"mounting has failed: {outcome.decode(errors='replace').lstrip('.')}")
 
 
-def _build(plan: Plan, added: dict[str, list[str]], link: socket.socket) -> None:
+def create(added: Mapping[str, list[str]], staging: str) -> list[int]:
+    """Like `mounts.unshare`, but keep ssh working, and add mount points to the directories that `base_of` has named."""
     ssh_files = ssh_config.files_of_root() if os.getuid() else {}
     namespaces = mounts.unshare()
     if ssh_files:
-        mounts.replace_files(ssh_files, plan.place)
+        mounts.replace_files(ssh_files, staging)
     for directory in sorted(added):
-        mounts.rebuild(directory, added[directory], plan.place)
+        mounts.rebuild(directory, added[directory], staging)
+    return namespaces
+
+
+def _build(plan: Plan, added: dict[str, list[str]], link: socket.socket) -> None:
+    namespaces = create(added, plan.place)
     device = mounts.mount_fuse(plan.place)
     socket.send_fds(link, [b"."], [device, clone := mounts.clone(device), *namespaces])
     os.close(device)

@@ -14,7 +14,7 @@ from zmesh import _system
 from zmesh._options.limits import JOB_NAMESPACES_VARIABLE
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.changes import is_environment
-from zmesh._runtime.share import namespace, ssh_config, zones
+from zmesh._runtime.share import namespace, zones
 from zmesh._runtime.share.settings import is_below, outermost
 from zmesh._system import mounts
 
@@ -50,12 +50,7 @@ def main() -> None:
     added, binds, kept, staging, directory = json.loads(sys.argv[1])
     try:
         mounts.load_cuda_module()
-        ssh_files = ssh_config.files_of_root() if os.getuid() else {}
-        kinds = "user mnt" if len(mounts.unshare()) > 1 else "mnt"
-        if ssh_files:
-            mounts.replace_files(ssh_files, staging)
-        for base in sorted(added):
-            mounts.rebuild(base, added[base], staging)
+        kinds = "user mnt" if len(namespace.create(added, staging)) > 1 else "mnt"
         sources = {path: mounts.pin(source) for path, source in (binds | {path: path for path in kept}).items()}
         for path in sorted(sources):
             os.makedirs(path, exist_ok=True)
