@@ -17,6 +17,7 @@ from zmesh._options import archives
 from zmesh._options.archives import File
 from zmesh._options.ignore_files import Exclusions
 from zmesh._runtime.files.cache import unzip
+from zmesh._runtime.share.fence import ancestors
 from zmesh._runtime.share.settings import FILE_PLACEHOLDER_MODE, Share, is_below, rules_of
 from zmesh.exceptions import ConfigError
 
@@ -45,9 +46,7 @@ class Layout(NamedTuple):
 
     def why_omitted(self, path: str) -> str:
         """Return the reason if a path is a placeholder, or is in one."""
-        while path not in self.omitted and path != os.sep:
-            path = os.path.dirname(path)
-        return self.omitted.get(path, (False, ""))[1]
+        return next((self.omitted[above][1] for above in ancestors(path) if above in self.omitted), "")
 
 
 class _Part:

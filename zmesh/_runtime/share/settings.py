@@ -316,8 +316,7 @@ def _homes(status: os.stat_result) -> set[str]:
 
 def _holds(directory: os.stat_result, path: str) -> bool:
     """Return whether a directory is `path` or above it. Names would not tell on a file system that ignores case."""
-    names = os.path.realpath(path).split(os.sep)
-    ancestors = (os.sep.join(names[:count]) or os.sep for count in range(1, len(names) + 1))
+    ancestors = fence.ancestors(os.path.realpath(path))
     return any(os.path.exists(ancestor) and os.path.samestat(directory, os.stat(ancestor)) for ancestor in ancestors)
 
 
