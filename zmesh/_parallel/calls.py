@@ -15,12 +15,15 @@ from zmesh._parallel.refusals import Refusals
 
 worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
 
+sentinel_pipes: list[int] = []  # a worker may fork with these open, for a pool of its own
+
 
 def become_worker(number: int, parent_pid: int) -> None:
     """Make `multiprocessing` describe this process as a pool's worker. The parent's sentinel never becomes ready."""
     process.current_process().name = f"PoolWorker-{number}"
     process.current_process()._identity = (number,)  # scripts choose a GPU or a seed by it
-    vars(process)["_parent_process"] = vars(process)["_ParentProcess"]("MainProcess", parent_pid, os.pipe()[0])
+    sentinel_pipes.extend(pipe := os.pipe())
+    vars(process)["_parent_process"] = vars(process)["_ParentProcess"]("MainProcess", parent_pid, pipe[0])
 
 
 class Settings:

@@ -505,6 +505,34 @@ def test_pools_leave_no_descriptor_or_process_and_survive_the_loss_of_their_temp
     """)
 
 
+def test_a_call_forks_the_workers_of_its_own_pool(run):
+    output = run("""
+        import logging
+        logging.basicConfig(stream=sys.stdout, format="log %(message)s")
+        rate, kept = 1, []
+        def inner(x):
+            logging.warning(x)
+            return x * rate
+        def late(name):
+            time.sleep(0.2)
+            touch(name)
+        def outer(x):
+            global rate
+            with Pool(2) as pool:
+                first = pool.apply(inner, [x])
+                rate *= 10
+                second = pool.apply(inner, [x + 1])
+            kept.extend([Executor(1), Pool(1)])  # the worker ends both as it exits
+            kept[0].submit(late, f"late-{x}"), kept[1].apply(abs, [1])
+            return first, second, has_forked()
+        for rate in 2, 3:
+            with Executor(1) as executor:
+                assert executor.submit(outer, rate).result() == (rate * rate, (rate + 1) * rate * 10, True)
+            assert os.path.exists(f"late-{rate}")
+    """)
+    assert output.splitlines() == ["log 2", "log 3", "log 3", "log 4"]
+
+
 def test_a_pool_with_one_worker_goes_on_with_actors_if_its_template_is_killed(run):
     script = """
         rate = 2

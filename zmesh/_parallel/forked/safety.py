@@ -9,6 +9,7 @@ import threading
 from time import sleep
 
 from zmesh import _system
+from zmesh._parallel.calls import sentinel_pipes
 from zmesh._parallel.forked import channel
 from zmesh._runtime.host import rundir
 from zmesh._runtime.program import ray_mode
@@ -61,7 +62,7 @@ def own_descriptors() -> dict[int, str]:
     """Return the path or kind of each open descriptor, except the standard streams and those of pools."""
     tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
     with channel.descriptors_lock:
-        known = {0, 1, 2, getattr(tracker, "_fd", None), *channel.descriptors()}
+        known = {0, 1, 2, getattr(tracker, "_fd", None), *channel.descriptors(), *sentinel_pipes}
         return {fd: path for fd, path in _system.open_descriptors().items() if fd not in known}
 
 
