@@ -5,7 +5,6 @@ into blocks. Arrow has no 128-bit integers, so the totals are stored as decimals
 column named `like` carries the type of the result. If blocks differ in type, their totals are widened like any column.
 """
 
-import functools
 from decimal import Decimal
 from typing import Any
 
@@ -206,22 +205,5 @@ def _int128(number: int) -> Any:
 
 def as_decimal(digits: Any, scale: int) -> Any:
     """Reinterpret unscaled integers as decimals with `scale` decimal places."""
-    if scale and not _can_shift_all_digits():
-        text = digits.cast(pl.String).str.zfill(scale + 2)
-        return (text.str.head(-scale) + "." + text.str.tail(scale)).cast(pl.Decimal(DIGITS_MAX, scale))
-    return _shifted(digits, scale)
-
-
-@functools.cache
-def _can_shift_all_digits() -> bool:
-    """Return whether `_shifted` works for large numbers. polars 1.34 turns them into nulls."""
-    digits = pl.Series("digits", [10**DIGITS_MAX - 1] * 2, pl.Int128).to_frame()
-    try:
-        return not digits.select(_shifted(pl.first(), 2)).to_series().null_count()
-    except pl.exceptions.PolarsError:
-        return False
-
-
-def _shifted(digits: Any, scale: int) -> Any:
     unscaled = digits.cast(pl.Decimal(DIGITS_MAX, 0))
     return unscaled * pl.lit(Decimal(1).scaleb(-scale), pl.Decimal(DIGITS_MAX, scale)) if scale else unscaled

@@ -98,19 +98,11 @@ class _Operands:
         pairs = list(zip(sides, names, strict=True))
         if not any(isinstance(table, pa.Table) for table in sides):
             series = [table[name].alias(key) for table, name in pairs]
-            if series[0].dtype == series[1].dtype and not (series[0].dtype.is_float() or series[0].dtype == pl.Struct):
+            if series[0].dtype == series[1].dtype and not series[0].dtype.is_float():
                 yield from series
                 return
         kind = key_type(names[0], *(kernels.column(table.slice(0, 0), name).type for table, name in pairs))
         tables = [pa.table({key: key_column(table, name, kind)}) for table, name in pairs]
-        if pa.types.is_struct(kind):  # polars 1.34 matches null structs, so each key becomes its first row number
-            both = concat_tables(tables)
-            self._decoders[key] = blocks.single_chunk(both[0]).take
-            self.hidden_bytes += allocators.size_of(both) // max(1, len(both))
-            frame = as_frame(both).with_row_index("row").with_columns(valid=pl.col(key).is_not_null())
-            rows = frame.select(pl.when("valid").then(pl.first("row").over(key, "valid")).alias(key))[key]
-            yield from (rows[: len(tables[0])], rows[len(tables[0]) :])
-            return
         if not polars_types.is_native(kind):
             both = concat_tables(tables)  # this unifies the dictionaries of categories
             self._decoders[key] = functools.partial(polars_types.decode, original=both[0])
@@ -122,11 +114,9 @@ class _Operands:
         if source not in blocks.column_names(table):  # other blocks have it
             return pl.repeat(None, len(table), eager=True).alias(name)
         if not isinstance(table, pa.Table):
-            if table[source].dtype != pl.Struct:
-                return table[source].alias(name)
-            table = as_table(table[source].to_frame())
+            return table[source].alias(name)
         values = kernels.without_unordered_categories(pa.table({name: table[source]}))
-        if kernels.fits_frame(values) and not pa.types.is_struct(values[0].type):  # polars 1.34 corrupts null structs
+        if kernels.fits_frame(values):
             return as_frame(values).to_series()
         self._decoders[name] = blocks.single_chunk(values[0]).take
         self.hidden_bytes += allocators.size_of(values) // max(1, len(values))
@@ -362,8 +352,6 @@ def _joined(left: Frame, right: Frame, keys: Sequence[str], how: str) -> Frame:
 def _needs_conversion(sides: Sequence[Frame], key_types: Sequence[Any], outputs: Sequence[Output]) -> bool:
     """Return whether polars cannot join two frames as they are."""
     if any(kind is None or kind == pl.Null or kind.is_float() or kind.is_nested() for kind in key_types):
-        return True
-    if any(pl.Struct in side.dtypes for side in sides):
         return True
     return not all(
         polars_types.is_plain_name(output.name) and output.source in sides[output.side] for output in outputs

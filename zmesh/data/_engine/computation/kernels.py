@@ -117,10 +117,9 @@ def filter_rows(table: Table | Frame, is_kept: Any) -> Table | Frame:
 def collect_scan(source: Any, rows: int) -> Frame | None:
     """Return the frame of a Parquet scan, or None if polars cannot read all of its rows."""
     try:
-        # Unlike `collect`, this stores a repeated long string only once, which makes writing 25% faster. The method is
-        # unstable, so some versions may lack it. Version 1.34 returns too few rows where others raise an error.
+        # Unlike `collect`, this stores a repeated long string only once, which makes writing 25% faster.
         batches = list(source.collect_batches())
-    except AttributeError, pl.exceptions.PolarsError:
+    except pl.exceptions.PolarsError:
         return None
     return pl.concat(batches, rechunk=False) if batches and sum(map(len, batches)) == rows else None
 

@@ -45,10 +45,7 @@ class Order:
             else (key.cast(pl.Int8) if key.dtype == pl.Null else key, is_descending)
             for key, is_descending in zip(frame.get_columns(), self.descending, strict=True)
         ]
-        # In a descending sort, polars 1.34 reverses rows whose keys are all null.
-        return [key for key, _ in pairs], [
-            is_descending and key.null_count() < len(key) for key, is_descending in pairs
-        ]
+        return [key for key, _ in pairs], [is_descending for _, is_descending in pairs]
 
     def _sorted_indexes(self, table: Table) -> Any:
         if len(self.keys) == 1 and isinstance(table, pa.Table) and len(table) <= NUMPY_ROWS_MAX:
@@ -77,8 +74,6 @@ class Order:
         if len(table) <= count:
             return table
         keys, descending = self._sort_keys(table)
-        if any(key.dtype.is_nested() for key in keys):  # older versions of polars cannot select by these
-            return table
         frame = pl.DataFrame(keys).with_row_index("row").lazy()
         best = frame.sort([*(key.name for key in keys), "row"], descending=[*descending, False], nulls_last=True)
         return kernels.take(table, best.head(count).collect()["row"].sort())

@@ -81,6 +81,4 @@ def decode(values: Column, original: pa.ChunkedArray) -> Column:
     kind = blocks.canonical_type(kind.value_type if pa.types.is_dictionary(kind) else kind)
     if isinstance(kind, pa.BaseExtensionType):
         return pa.ExtensionArray.from_storage(kind, values.cast(kind.storage_type))
-    if pa.types.is_map(kind) and pa.types.is_list(values.type):  # older versions of polars have no maps
-        return values.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))).view(kind)
     return values.cast(kind)

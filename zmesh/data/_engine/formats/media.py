@@ -75,16 +75,6 @@ def _decode_recording(content: bytes, file: File) -> tuple[Any, int]:
     return samples, rate
 
 
-def _open_container(stream: Any, options: dict[str, str]) -> Any:
-    """Open a recording whose tags need not be UTF-8."""
-    import av
-
-    lenient: dict[str, Any] = {"metadata_errors": "ignore"}
-    with suppress(TypeError):  # PyAV 19 has dropped the argument
-        return av.open(stream, "r", container_options=options, **lenient)
-    return av.open(stream, "r", container_options=options)
-
-
 def _decode_if_longer(content: bytes, seconds: float, file: File) -> tuple[Any, int] | None:
     """Return the samples and rate of a recording that lasts longer than `seconds`, or None.
 
@@ -93,7 +83,7 @@ def _decode_if_longer(content: bytes, seconds: float, file: File) -> tuple[Any, 
     import av
 
     def opened() -> Any:
-        return _open_container(io.BytesIO(content), _AUDIO_CONTAINERS)
+        return av.open(io.BytesIO(content), "r", container_options=_AUDIO_CONTAINERS)
 
     length = 0
     with suppress(av.FFmpegError, IndexError), opened() as container:
@@ -170,10 +160,7 @@ def read_video(options: VideoOptions, file: File) -> Iterator[Table]:
     if is_incomplete and not file.skips:
         raise _truncation_error(file)
     try:
-        with (
-            file.open() as stream,
-            _open_container(stream, _CONTAINERS) as container,
-        ):
+        with file.open() as stream, av.open(stream, "r", container_options=_CONTAINERS) as container:
             if not container.streams.video:
                 raise ValueError(f"{file.path} has no video stream")
             packets = (packet for packet in container.demux(video=0) if not (is_incomplete and packet.is_corrupt))
