@@ -403,12 +403,9 @@ def _expected_types(node: Node, known: Container[str], settings: RunSettings) ->
 
 def _execute_limit(node: Limit, settings: RunSettings) -> Iterator[Block]:
     remaining = node.rows
-    source = _execute(node.input, settings, max(1, remaining))  # limit(0) still needs the schema
-    try:
+    with closing(_execute(node.input, settings, max(1, remaining))) as source:  # limit(0) still needs the schema
         for block in source:
             yield block.view(0, min(remaining, block.rows))
             remaining -= block.rows
             if remaining <= 0:
                 return
-    finally:
-        source.close()

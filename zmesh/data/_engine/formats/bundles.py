@@ -72,14 +72,12 @@ def _member(form: Format, file: File, span: Span) -> _Member:
     return _Member(file, span, form.classify(lines), stored, lines)
 
 
-def _runs(form: Format, group: Sequence[tuple[File, Span]]) -> Iterator[list[_Member]]:
+def _runs(form: Format, group: Sequence[tuple[File, Span]]) -> Iterator[Sequence[_Member]]:
     if len(group) == 1:  # there is nothing to bundle it with
         yield [_Member(*group[0])]
         return
     for key, run in itertools.groupby((_member(form, file, span) for file, span in group), lambda member: member.key):
-        rest = iter(run)
-        while members := list(itertools.islice(rest, FILES_MAX if key else 1)):
-            yield members
+        yield from itertools.batched(run, FILES_MAX if key else 1, strict=False)
 
 
 def _parse(form: Format, members: Sequence[_Member], parse: Callable[[File], Any]) -> tuple[Any, list[Any]] | None:

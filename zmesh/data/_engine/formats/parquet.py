@@ -304,9 +304,7 @@ class ParquetSource:
     ) -> Iterator[Any]:
         """Yield the rows of `read`. One query reads several small files, given {path: (schema, rows)} of each."""
         for schema, run in itertools.groupby(files, lambda entry: whole.get(entry[0].path, (None,))[0]):
-            same_schema = list(run)
-            for start in range(0, len(same_schema), bundles.FILES_MAX):
-                bundle = same_schema[start : start + bundles.FILES_MAX]
+            for bundle in itertools.batched(run, bundles.FILES_MAX, strict=False):
                 lengths = [(file, whole[file.path][1]) for file, _, _ in bundle] if schema else []
                 may_bundle = len(lengths) >= BUNDLED_FILES_MIN and all(file.is_local for file, _ in lengths)
                 table = _read_together(lengths, schema) if may_bundle else None
@@ -515,9 +513,7 @@ def _footers(files: Sequence[File]) -> Iterator[tuple[File, Any]]:
         yield from zip(files, map(_footer, files), strict=True)
         return
     with ThreadPoolExecutor(FOOTER_THREADS) as threads:
-        for start in range(0, len(files), FOOTER_BATCH):
-            batch = files[start : start + FOOTER_BATCH]
-            yield from zip(batch, threads.map(_footer, batch), strict=True)
+        yield from zip(files, threads.map(_footer, files, buffersize=FOOTER_BATCH), strict=True)
 
 
 @redacted_errors()
