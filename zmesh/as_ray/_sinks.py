@@ -6,10 +6,10 @@ from typing import Any
 
 import pyarrow as pa
 
+from zmesh._base.files.locations import resolve_arrow
 from zmesh.data._engine.conversion.batch_formats import to_arrays, to_batch, to_rows
 from zmesh.data._engine.conversion.block_builder import from_batch
 from zmesh.data._engine.formats.output_directory import OutputDirectory
-from zmesh.data._engine.formats.paths import resolve_path
 from zmesh.data._write import _absolute_path
 from zmesh.data.datasink import Datasink, WriteContext
 from zmesh.data.datasource import BlockMetadata, FilenameProvider
@@ -93,7 +93,7 @@ class _FileDatasink(Datasink[None]):
     ) -> None:
         if mode != "append":
             raise ConfigError(f"a file datasink of zmesh can only append; for mode={mode!s}, prepare {path} yourself")
-        self.filesystem, self.path = resolve_path(_absolute_path(path, filesystem), filesystem)
+        self.filesystem, self.path = resolve_arrow(_absolute_path(path, filesystem), filesystem)
         self.try_create_dir, self.open_stream_args = try_create_dir, dict(open_stream_args or {})
         self.filename_provider = FilenameProvider(dataset_uuid, file_format)
         self.file_format = file_format

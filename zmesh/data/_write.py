@@ -20,6 +20,7 @@ from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.extras import require
 from zmesh._base.files import same_server
+from zmesh._base.files.locations import check_url, resolve_arrow
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_errors
@@ -36,7 +37,7 @@ from zmesh.data._engine.execution.report import RunStats
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import table_formats
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
-from zmesh.data._engine.formats.paths import check_url, refuse_write_into_table, resolve_path
+from zmesh.data._engine.formats.paths import refuse_write_into_table
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
 from zmesh.data._engine.operators import exchange
 from zmesh.data._engine.operators.columns import reorder
@@ -129,7 +130,7 @@ def _absolute_path(path: str | os.PathLike[str], filesystem: Any) -> str:
         raise ValueError('the output path is empty; pass a directory, or "." for the current one')
     check_url(text)
     if filesystem is not None and not isinstance(filesystem, fs.LocalFileSystem):
-        return resolve_path(text, filesystem)[1]
+        return resolve_arrow(text, filesystem)[1]
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 
 
@@ -165,7 +166,7 @@ def write_files(
         filesystem,
         **{"rows_max": max_rows, "names": name_provider, **attributes},
     )
-    target_fs, root = resolve_path(sink.path, filesystem)
+    target_fs, root = resolve_arrow(sink.path, filesystem)
     existing = target_fs.get_file_info(root)
     is_new = existing.type == fs.FileType.NotFound
     if not is_new and mode == "error":

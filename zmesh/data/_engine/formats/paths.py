@@ -16,7 +16,6 @@ import pyarrow as pa
 
 from zmesh._api import internal
 from zmesh._base.files import same_server
-from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.log import warn
@@ -613,11 +612,6 @@ def refuse_write_into_table(filesystem: Any, root: str, shown: str) -> None:
                 f"{shown} holds a {name} table, whose readers would not see these files. Use write_delta or the "
                 "library of its format, or delete the table first"
             )
-
-
-def resolve_path(path: str, filesystem: Any = None) -> tuple[Any, str]:
-    """Return the pyarrow filesystem of a path or URL that may be written to, and the path within it."""
-    return resolve_arrow(path, filesystem)
 
 
 def shuffle_files(files: list[File], shuffle: Any) -> list[File]:

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from zmesh._base import stamps
 from zmesh._base.files import same_server
+from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
 from zmesh.data._engine.base.aliases import Frame, Table
@@ -26,7 +27,7 @@ from zmesh.data._engine.computation.grouping import split_by_key
 from zmesh.data._engine.conversion import arrow_numpy, real_nans
 from zmesh.data._engine.conversion.batch_formats import column_to_numpy, to_rows
 from zmesh.data._engine.conversion.block_builder import from_rows
-from zmesh.data._engine.formats.paths import HIVE_NULL, resolve_path
+from zmesh.data._engine.formats.paths import HIVE_NULL
 from zmesh.data._engine.formats.sql_types import is_psycopg
 from zmesh.data._engine.tables import blocks
 from zmesh.data._engine.tables.schemas import concat_tables, conform, rebatch, unify_schemas
@@ -70,7 +71,7 @@ class FileSink:
         Raises:
             OSError: Permission is denied, or the disk is full.
         """
-        filesystem, path = resolve_path(self.path, self.filesystem)
+        filesystem, path = resolve_arrow(self.path, self.filesystem)
         if isinstance(filesystem, fs.LocalFileSystem):
             try:
                 with tempfile.TemporaryFile(dir=path, prefix=".", buffering=0) as file:
@@ -126,7 +127,7 @@ class FileSink:
         return self._create(folder, name, lambda stream: self.write(table, stream))
 
     def _create(self, folder: str, name: str, write: Callable[[Any], object]) -> str:
-        filesystem, path = resolve_path(self.path, self.filesystem)
+        filesystem, path = resolve_arrow(self.path, self.filesystem)
         if same_server.confirm(self.url):
             filesystem = same_server.redirected(filesystem)
         path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
@@ -166,7 +167,7 @@ class FileSink:
             return
         origins = {row["schema"]: row["where"] for row in reversed(written)}
         unified = unify_schemas([*schemas.values()], [origins[text] for text in schemas])
-        filesystem, _ = resolve_path(self.path, self.filesystem)
+        filesystem, _ = resolve_arrow(self.path, self.filesystem)
         for row in written:
             schema = schemas[row["schema"]]
             wanted = pa.schema([column.with_type(unified.field(column.name).type) for column in schema])
