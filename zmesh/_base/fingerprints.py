@@ -12,6 +12,7 @@ from typing import Any
 
 from zmesh._base import pickling
 from zmesh._base.digest import blake2b
+from zmesh._base.functions import closure_of
 
 _ATOMS = frozenset((str, int, float, complex, bool, type(None), type(...)))
 
@@ -75,10 +76,7 @@ class Fingerprinter:
             return [value.co_code, value.co_consts, value.co_names]
         if kind is types.FunctionType:
             parts = [value.__defaults__, value.__kwdefaults__, value.__name__ == "<lambda>" and value.__code__]
-            for cell in value.__closure__ or ():
-                with contextlib.suppress(ValueError):  # it is empty
-                    parts.append(cell.cell_contents)
-            return parts
+            return [*parts, *closure_of(value).values()]
         if hasattr(kind, "untyped_storage"):  # the pickle of a torch tensor holds its address
             return [value.detach().cpu().numpy()]
         reduced = self._reducers[kind](value) if kind in self._reducers else value.__reduce_ex__(5)

@@ -1,7 +1,8 @@
-"""Classifies callables. Plain functions are classified without `inspect`, which is slow to import."""
+"""Examines callables. Plain functions are classified without `inspect`, which is slow to import."""
 
 import functools
-from types import FunctionType
+from collections.abc import Iterator
+from types import CellType, CodeType, FunctionType
 from typing import Any
 
 # Flags of code objects, as documented in `inspect`.
@@ -38,3 +39,17 @@ def is_coroutine_function(target: Any) -> bool:
     import inspect
 
     return inspect.iscoroutinefunction(target)
+
+
+def closure_of(function: FunctionType) -> dict[str, Any]:
+    """Return the variables of a function's closure by name, except those that are not assigned yet."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: cell.cell_contents for name, cell in cells if cell != CellType()}
+
+
+def code_objects(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object, and those of the functions and classes inside it at any depth."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from code_objects(constant)

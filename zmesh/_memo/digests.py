@@ -23,6 +23,7 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._base.bounded import BoundedDict
+from zmesh._base.functions import closure_of, code_objects
 from zmesh._base.generators import is_global_generator
 from zmesh._base.user_modules import is_user_module
 from zmesh._memo.imports import imported_code
@@ -215,7 +216,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         return self._of_class(thing) if isinstance(thing, type) else self._of_function(thing)
 
     def _of_function(self, function: types.FunctionType) -> Any:
-        captured = [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
+        captured = list(closure_of(function).values())
         code = code_of(function.__code__, function.__doc__)
         given = function.__defaults__, function.__kwdefaults__, captured
         used = None
@@ -327,14 +328,10 @@ def _used(function: types.FunctionType) -> dict[str, Any]:
 
 def _names(code: types.CodeType) -> tuple[set[str], set[str]]:
     """Return the globals that code reads, and all names in it; also those of functions inside it."""
-    read = {one.argval for one in dis.get_instructions(code) if one.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
-    named = set(code.co_names)
-    for inner in code.co_consts:
-        if isinstance(inner, types.CodeType):
-            more, others = _names(inner)
-            read |= more
-            named |= others
-    return read, named
+    codes = list(code_objects(code))
+    instructions = (one for inner in codes for one in dis.get_instructions(inner))
+    read = {one.argval for one in instructions if one.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
+    return read, {name for inner in codes for name in inner.co_names}
 
 
 def _passed_on(code: types.CodeType) -> set[str]:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any
 
+from zmesh._base.functions import code_objects
 from zmesh._base.user_modules import is_python_or_zmesh, is_user_file
 from zmesh._memo.keys import file_stamp
 
@@ -72,16 +73,13 @@ def _without_lines(code: types.CodeType) -> Any:
 
 def _imported_names(code: types.CodeType, package: str | None) -> Iterator[str]:
     """Yield the names of the modules that code may import, with their packages, also in the functions inside it."""
-    for name, anchor, members in _imports(code, package):
+    for name, anchor, members in (found for inner in code_objects(code) for found in _imports(inner, package)):
         with contextlib.suppress(ImportError):  # a relative import outside a package
             name = importlib.util.resolve_name(name, anchor).rstrip(".")
             yield from (f"{name}.{member}" for member in members)
             while name:
                 yield name
                 name = name.rpartition(".")[0]
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _imported_names(constant, package)
 
 
 def _imports(code: types.CodeType, package: str | None) -> Iterator[tuple[str, str | None, tuple[str, ...]]]:

@@ -13,10 +13,11 @@ import importlib
 import os
 import sys
 from collections.abc import Iterable
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.functions import code_objects
 from zmesh._base.user_modules import is_installed, is_user_file
 from zmesh._runtime.host import gpus
 from zmesh._runtime.host.processes import fork
@@ -94,17 +95,12 @@ def referenced_values(roots: Iterable[Any]) -> list[Any]:
         elif cls is FunctionType:
             todo += gc.get_referents(*value.__closure__ or ())  # a library's decorator may hold the user's function
             if value.__globals__.get("__name__") == "__main__":
-                todo += map(value.__globals__.get, _names_in(value.__code__))
+                todo += (value.__globals__.get(name) for code in code_objects(value.__code__) for name in code.co_names)
         elif issubclass(cls, type):
             todo += [*value.__bases__, *vars(value).values()] if value.__module__ == "__main__" else ()
         elif cls.__module__ == "__main__":
             todo += [cls, *(vars(value).values() if cls.__dictoffset__ else ())]
     return list(values.values())
-
-
-def _names_in(code: CodeType) -> list[str]:
-    nested = (name for constant in code.co_consts if type(constant) is CodeType for name in _names_in(constant))
-    return [*code.co_names, *nested]
 
 
 def _is_heavy(package: str) -> bool:

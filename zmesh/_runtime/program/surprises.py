@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from zmesh._base.functions import closure_of
 from zmesh._base.generators import is_private_generator
 from zmesh._base.log import warn
 
@@ -85,9 +86,7 @@ def _captured(function: types.FunctionType, used: Mapping[str, Any]) -> Iterator
     code, values = function.__code__, dict(used)
     enclosing = code.co_qualname.rpartition(".<locals>.")[0]
     if function.__closure__ and any(frame.f_code.co_qualname == enclosing for frame, _ in _stack()):
-        for name, cell in zip(code.co_freevars, function.__closure__, strict=True):
-            with contextlib.suppress(ValueError):  # the variable is not assigned yet
-                values[name] = cell.cell_contents
+        values |= closure_of(function)
     for name, value in values.items():
         cls = type(value)
         yield name, value.__self__ if cls in (types.MethodType, types.BuiltinMethodType) else value

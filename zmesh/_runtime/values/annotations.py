@@ -14,6 +14,8 @@ import typing
 from collections.abc import Iterator
 from typing import Any
 
+from zmesh._base.functions import code_objects
+
 
 def names_in(function: types.FunctionType) -> list[str]:
     """Return the names in the string annotations of a function, and of the functions that its body defines."""
@@ -50,30 +52,15 @@ def evaluated_fields(cls: type[Any]) -> dict[str, Any]:
 def _nested_annotations(code: types.CodeType) -> Iterator[str]:
     """Yield the string annotations of the functions that a code object defines.
 
-    The bytecode loads each annotation as a constant, directly after the name of the parameter that it annotates.
+    A function's `__annotate__` loads each one as a constant, directly after the name of its parameter.
     """
-    nested = [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
-    if not nested:
-        return
-    keys = {name for inner in nested for name in inner.co_varnames[: inner.co_argcount + inner.co_kwonlyargcount]}
+    codes = list(code_objects(code))[1:]
+    keys = {name for inner in codes for name in inner.co_varnames[: inner.co_argcount + inner.co_kwonlyargcount]}
     keys.add("return")
-    for key, annotation in itertools.pairwise(_loaded_constants(code)):
-        if isinstance(key, str) and key in keys and isinstance(annotation, str):
-            yield annotation
-    for inner in nested:
-        yield from _nested_annotations(inner)
-
-
-def _loaded_constants(code: types.CodeType) -> Iterator[object]:
-    """Yield the constant that each instruction loads, with tuples flattened, or None if it loads no constant."""
-    for instruction in dis.get_instructions(code):
-        constant = instruction.argval if instruction.opname == "LOAD_CONST" else None
-        if isinstance(constant, tuple):
-            yield from constant
-        elif isinstance(constant, types.CodeType) and constant.co_name == "__annotate__":
-            yield from _loaded_constants(constant)
-        elif instruction.opname != "EXTENDED_ARG":
-            yield constant
+    for annotate in (inner for inner in codes if inner.co_name == "__annotate__"):
+        instructions = (one for one in dis.get_instructions(annotate) if one.opname != "EXTENDED_ARG")
+        constants = (one.argval if one.opname == "LOAD_CONST" else None for one in instructions)
+        yield from (text for key, text in itertools.pairwise(constants) if isinstance(text, str) and key in keys)
 
 
 def _names_of(annotation: object) -> Iterator[str]:

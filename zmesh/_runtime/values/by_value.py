@@ -21,6 +21,7 @@ from contextlib import AbstractContextManager
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
+from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction, Call, LimitedFile
 from zmesh._base.user_modules import is_user_module, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler
@@ -426,8 +427,7 @@ def _has_unpicklable_closure(definition: Any) -> bool:
     """Return whether a function has a default or a closure that cannot be pickled, such as a decorator's lock."""
     if type(definition) is not types.FunctionType:
         return False
-    cells = [cell for cell in definition.__closure__ or () if cell != types.CellType()]
-    parts = [*(cell.cell_contents for cell in cells), definition.__defaults__, definition.__kwdefaults__]
+    parts = [*closure_of(definition).values(), definition.__defaults__, definition.__kwdefaults__]
     return bool(_unpicklable({str(index): part for index, part in enumerate(parts)}))
 
 

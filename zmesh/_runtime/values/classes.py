@@ -77,7 +77,7 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
         return _recipe_of_enum(cls, attributes, identity)
     metaclass, name, bases, namespace = arguments[:4]
     if typing.is_typeddict(cls) and cls.__bases__ == bases:
-        # The actual base is dict, but Python 3.11 refuses that base when it creates a derived TypedDict.
+        # The actual base is dict, but Python refuses that base when it creates a derived TypedDict.
         bases = (typing.TypedDict,)
     namespace = {**namespace, "__qualname__": cls.__qualname__}
     declared = vars(cls).get("__slots__")

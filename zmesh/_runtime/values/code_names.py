@@ -8,6 +8,8 @@ import types
 from collections.abc import Collection
 from typing import Any
 
+from zmesh._base.functions import code_objects
+
 CODES_MAX = 4096
 
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)
@@ -77,5 +79,4 @@ def resolve_lazy_imports(namespace: dict[str, Any], names: Collection[str], code
 
 
 def _mentions(code: types.CodeType, name: str) -> bool:
-    inner = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
-    return name in code.co_names or any(_mentions(nested, name) for nested in inner)
+    return any(name in inner.co_names for inner in code_objects(code))

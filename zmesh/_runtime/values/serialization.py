@@ -23,6 +23,7 @@ from typing import Any
 
 from zmesh._base import hidden_paths
 from zmesh._base.dataclass import dataclass
+from zmesh._base.functions import closure_of
 from zmesh._runtime.host.interrupts import is_from_handler
 from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.values import change_detection, host_paths, importability, reducers
@@ -531,9 +532,8 @@ def _parts(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def _parts_of_function(function: types.FunctionType, path: str) -> Iterator[tuple[str, Any]]:
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with contextlib.suppress(ValueError):  # an empty cell
-            yield f"{path}.<closure>.{name}", cell.cell_contents
+    for name, value in closure_of(function).items():
+        yield f"{path}.<closure>.{name}", value
     for name in filter(function.__globals__.__contains__, global_names(function.__code__)):
         yield f"{path}.<globals>.{name}", function.__globals__[name]
     yield from _parts(function.__defaults__ or (), f"{path}.__defaults__")
