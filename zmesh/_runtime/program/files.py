@@ -35,9 +35,9 @@ def program_context() -> dict[str, Any]:
     cwd, paths = current_directory(), import_path()
     return {
         "cwd": _encode_path(cwd),
-        "cwd_inode": _inode_of(cwd),  # workers must leave a directory that another has replaced
+        "cwd_inode": _status_of(cwd, "st_ino"),  # workers must leave a directory that another has replaced
         "sys_path": [*map(_encode_path, paths)],
-        "owners": {_encode_path(path): _owner_of(path) for path in (cwd, *paths)},
+        "owners": {_encode_path(path): _status_of(path, "st_uid") for path in (cwd, *paths)},
         "files": _system.file_view_id(),
         "umask": _system.umask(),
         **state.process_state(),
@@ -50,16 +50,9 @@ def _encode_path(path: str) -> str | bytes:
     return path if is_text(path) else os.fsencode(path)
 
 
-def _owner_of(path: str) -> int:
+def _status_of(path: str, field: str) -> int:
     try:
-        return os.stat(path).st_uid
-    except OSError:
-        return -1
-
-
-def _inode_of(path: str) -> int:
-    try:
-        return os.stat(path).st_ino
+        return int(getattr(os.stat(path), field))
     except OSError:
         return -1
 
