@@ -277,6 +277,20 @@ def test_variables_referenced_in_a_pandas_query_string_are_captured() -> None:
     }
 
 
+def test_a_class_body_gets_the_global_that_it_copies_under_the_same_name() -> None:
+    namespace: dict[str, Any] = {"__name__": "__main__", "rate": 0.1, "lock": threading.Lock()}
+    source = """
+        def configure():
+            class Config:
+                rate = rate
+                lock = 2
+                steps = lock + 1
+            return Config.rate, Config.steps
+    """
+    exec(textwrap.dedent(source), namespace)
+    assert pickle.loads(serialization.dumps_function(namespace["configure"])[0])() == (0.1, 3)
+
+
 def test_neither_numpy_nor_cloudpickle_is_imported_before_it_is_needed() -> None:
     script = (
         "import sys; from zmesh._runtime.store import client\n"

@@ -27,15 +27,14 @@ def global_names(code: types.CodeType) -> tuple[str, ...]:
     """
     import dis
 
-    instructions = list(dis.get_instructions(code))
-    # In a class body, LOAD_NAME reads both globals and the class's own variables. Collect the latter to exclude them.
-    own = {instruction.argval for instruction in instructions if instruction.opname == "STORE_NAME"} | {"__name__"}
-    names = [
-        instruction.argval
-        for instruction in instructions
-        if instruction.opname in _GLOBAL_OPERATIONS
-        and not (instruction.opname == "LOAD_NAME" and instruction.argval in own)
-    ]
+    # In a class body, LOAD_NAME reads a global until the class has assigned that name, as in `rate = rate`.
+    names, own = [], {"__name__"}
+    for instruction in dis.get_instructions(code):
+        operation, name = instruction.opname, instruction.argval
+        if operation == "STORE_NAME":
+            own.add(name)
+        elif operation in _GLOBAL_OPERATIONS and not (operation == "LOAD_NAME" and name in own):
+            names.append(name)
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             names += global_names(constant)
