@@ -42,6 +42,19 @@ def digests(edit: tuple[str, str] = ("", "")) -> tuple[str, str]:
     return digest(space["f"], str), digest(space["given"], str)
 
 
+@pytest.mark.parametrize("clause", ["except ValueError", "except* ValueError", "except"])
+@pytest.mark.parametrize("outer", ["{}", "def f(x):\n {}\n return f"])
+def test_moving_a_statement_out_of_a_try_block_changes_the_digest(clause, outer):
+    def digest_of(body):
+        space = {"__name__": "__main__"}
+        exec(outer.format(f"def f(x):\n  try:\n{body}"), space)
+        return digest(space["f"], str)
+
+    inside = f"   abs(x)\n   int(x)\n  {clause}:\n   print(x)"
+    assert digest_of(inside) == digest_of("   # a comment\n" + inside)
+    assert digest_of(inside) != digest_of(f"   abs(x)\n  {clause}:\n   print(x)\n  else:\n   int(x)")
+
+
 def test_a_function_and_an_argument_count_with_all_of_the_program_to_which_they_refer() -> None:
     function, given = digests()
     for old, new in (("return 3", "return 0"), ("size = 4", "size = 0"), ("return 5", "return 0")):

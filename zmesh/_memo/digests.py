@@ -41,6 +41,10 @@ from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
+_EXCEPT_CLAUSES = [  # the operations with which `except Error`, `except*` and a bare `except` begin
+    bytes(dis.opmap[name] for name in names)
+    for names in (["CHECK_EXC_MATCH"], ["CHECK_EG_MATCH"], ["PUSH_EXC_INFO", "POP_TOP"])
+]
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
 
 
@@ -221,7 +225,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         given = function.__defaults__, function.__kwdefaults__, captured
         used = None
         if is_user_module(function.__module__):
-            variables = _used(function)
+            variables = _used(function) | _try_blocks(function.__code__)
             imports = imported_code(function, self._pass.files, as_loaded=self._pass.as_loaded)
             self._pass.uses_modules |= bool(imports) or any("." in name for name in variables)
             used = self._attributes(variables | {f"import {name}": code for name, code in imports.items()})
@@ -332,6 +336,12 @@ def _names(code: types.CodeType) -> tuple[set[str], set[str]]:
     instructions = (one for inner in codes for one in dis.get_instructions(inner))
     read = {one.argval for one in instructions if one.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
     return read, {name for inner in codes for name in inner.co_names}
+
+
+def _try_blocks(code: types.CodeType) -> dict[str, Any]:
+    """Return which instructions the `except` clauses cover. The instructions do not say where an `else` begins."""
+    catching = (one for one in code_objects(code) if any(start in one.co_code[::2] for start in _EXCEPT_CLAUSES))
+    return {f"try {index}": one.co_exceptiontable for index, one in enumerate(catching)}
 
 
 def _passed_on(code: types.CodeType) -> set[str]:
