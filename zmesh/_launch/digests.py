@@ -9,6 +9,7 @@ import sys
 import types
 from typing import Any
 
+from zmesh._base.functions import closure_of
 from zmesh._launch import imports
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.state import THREAD
@@ -50,7 +51,7 @@ class _Describer(pickle.Pickler):
         is_definition = issubclass(cls, type | types.FunctionType)
         is_own = is_definition and (imports.is_own(value.__module__) or "<" in value.__qualname__)
         if is_own and cls is types.FunctionType:
-            cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+            cells = [*closure_of(value).values()]
             state = value.__code__.co_firstlineno, value.__defaults__, value.__kwdefaults__, cells, vars(value)
             return str, (value.__qualname__,), state
         if is_own:

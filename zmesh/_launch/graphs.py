@@ -15,6 +15,7 @@ from dask.core import flatten
 from dask.task_spec import Alias, DataNode, Task, TaskRef
 from dask.tokenize import tokenize
 
+from zmesh._base.functions import closure_of
 from zmesh._base.plural import plural
 from zmesh._base.user_modules import is_user_module
 from zmesh._launch import hidden, imports, report, trials
@@ -135,10 +136,7 @@ def _check_isolation(definitions: list[Any]) -> None:
             raise StaysLocal(f"its threads share the state of `{definition.__name__}` with the program")
         code, namespace = definition.__code__, definition.__globals__
         used = {name: namespace[name] for name in global_names(code) if name in namespace}
-        used |= {
-            name: cell.cell_contents for name, cell in zip(code.co_freevars, definition.__closure__ or (), strict=True)
-        }
-        for name, value in used.items():
+        for name, value in (used | closure_of(definition)).items():
             if not _is_stateless(value):
                 raise StaysLocal(f"its threads share the variable `{name}` with the program: {_USE_PROCESSES}")
             if isinstance(value, _CODE) and value not in definitions:

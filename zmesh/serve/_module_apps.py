@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._base.fingerprints import Fingerprinter, qualified_name
+from zmesh._base.functions import code_objects
 from zmesh._base.pickling import Call
 from zmesh.exceptions import ConfigError, SerializationError
 from zmesh.serve._module_variables import (
@@ -147,8 +148,8 @@ def _names_used(module: str, values: dict[str, Any]) -> Iterator[str]:
     functions = [inspect.unwrap(member) for member in members if type(member) is types.FunctionType]
     codes = [function.__code__ for function in functions if getattr(function, "__module__", "") == module]
     for code in codes:
-        yield from code.co_names
-        codes += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
+        for inner in code_objects(code):
+            yield from inner.co_names
 
 
 def _outline(app: Any, fingerprint: Fingerprinter) -> Outline:

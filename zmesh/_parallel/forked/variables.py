@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from time import perf_counter
 from typing import Any, NamedTuple
 
+from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction
 from zmesh._parallel.forked.digests import digest_of
 from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
@@ -81,8 +82,7 @@ def _state_of(shared: Shared, definition: Any) -> list[Any]:
         return [definition.__wrapped__]
     if type(definition) is not types.FunctionType:
         return [getattr(definition, name) for name in WRAPPERS.get(type(definition), ())]
-    cells = [cell.cell_contents for cell in definition.__closure__ or () if cell != types.CellType()]
-    state = [*cells, definition.__code__, definition.__defaults__]
+    state = [*closure_of(definition).values(), definition.__code__, definition.__defaults__]
     for table in definition.__kwdefaults__, vars(definition):
         if table:
             state += (*table, *table.values())

@@ -14,6 +14,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from zmesh._base.digest import blake2b
+from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction
 from zmesh._core.objects.variables import Fingerprint, Variable, Version
 from zmesh._runtime.values import importability, reducers
@@ -103,7 +104,7 @@ class Hasher:
         if importability.is_by_name(value):
             return tuple, code
         self._has_code = True
-        cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+        cells = [*closure_of(value).values()]
         state = value.__defaults__, value.__kwdefaults__, vars(value), cells
         return (tuple, code, state) if any(state) else (tuple, code)
 
