@@ -55,6 +55,23 @@ def test_moving_a_statement_out_of_a_try_block_changes_the_digest(clause, outer)
     assert digest_of(inside) != digest_of(f"   abs(x)\n  {clause}:\n   print(x)\n  else:\n   int(x)")
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "is_equal"),
+    [
+        ("def f(a=1, /, **others): return a", "def f(a=1, **others): return a", False),
+        ("def f(): 'one'; return 'one'", "def f(): 'two'; return 'two'", False),
+        ("def f(): 'one'; return 'same'", "def f(): 'two'; return 'same'", True),
+    ],
+)
+def test_a_slash_and_a_docstring_count_where_they_change_a_result(first, second, is_equal):
+    def digest_of(source):
+        space = {"__name__": "__main__"}
+        exec(source, space)
+        return digest(space["f"], str)
+
+    assert (digest_of(first) == digest_of(second)) == is_equal
+
+
 def test_a_function_and_an_argument_count_with_all_of_the_program_to_which_they_refer() -> None:
     function, given = digests()
     for old, new in (("return 3", "return 0"), ("size = 4", "size = 0"), ("return 5", "return 0")):

@@ -115,6 +115,40 @@ def test_a_module_that_is_imported_by_a_literal_name_is_in_the_key(tmp_path, exp
         assert subprocess.check_output([sys.executable, "-B", "-c", program], cwd=tmp_path, text=True).strip() == value
 
 
+SCRIPT_CLASSES = """
+import dataclasses, enum, functools, typing, helper, zmesh
+
+class Pair(typing.NamedTuple):
+    left: int = 0
+@dataclasses.dataclass
+class Settings:
+    rate: float = 0.5
+    def scaled(self):
+        return self.rate * helper.RATE
+class Annotated:
+    size: int
+class Kind(enum.Enum):
+    FIRST = 1
+def scale(value):
+    return helper.RATE
+
+zmesh.init("local", num_cpus=1)
+cached, refs = zmesh.remote(memo="cache"), []
+for value in Pair(), Settings(), Annotated(), Kind.FIRST:
+    refs += [cached(scale).remote(value), cached(lambda: scale(value)).remote()]
+    refs += [cached(functools.partial(scale, value)).remote()]
+print(sum(ref.source is not None for ref in refs), *{*zmesh.get(refs)})
+"""
+
+
+def test_results_with_the_classes_of_the_script_are_found_without_a_task(tmp_path):
+    (tmp_path / "main.py").write_text(SCRIPT_CLASSES)
+    for rate, submitted in (1, 12), (1, 0), (22, 12), (1, 0):
+        (tmp_path / "helper.py").write_text(f"RATE = {rate}")
+        printed = subprocess.check_output([sys.executable, "-B", "main.py"], cwd=tmp_path, text=True)
+        assert printed == f"{submitted} {rate}\n"
+
+
 EDITS_WHILE_RUNNING = """
 import pathlib, sys, zmesh
 

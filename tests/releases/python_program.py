@@ -58,6 +58,19 @@ def adder(offset):
     return lambda value: [value + offset, token], numpy.arange(10_000)
 
 
+def parsed(text, /, **keywords):
+    """nothing"""
+    try:
+        return int(text)
+    except ValueError:
+        return "nothing"
+
+
+@zmesh.remote(memo="memo")
+def careful(text):
+    return f"{parsed(text)} {uuid.uuid4()}"
+
+
 @zmesh.remote
 def nested(value):
     return zmesh.get(draw.remote("nested", value))
@@ -82,7 +95,8 @@ def memo():
     refs = [draw.remote(value) for value in values]
     refs += [draw.remote(draw.remote(draw.remote("chain"))), draw.remote([refs[0]]), draw.remote(zmesh.put(7))]
     refs += [nested.remote(1), draw.remote(zmesh.remote(lambda: 5).remote()), draw.remote(key=1)]
-    results = [*zmesh.get(refs), *zmesh.map(draw, range(20, 23))]
+    refs += [careful.remote("1"), draw.remote(careful.remote("x")), draw.remote(parsed)]
+    results = [*zmesh.get(refs), *zmesh.map(draw, range(20, 23)), *zmesh.map(careful, "23")]
     SCALE["factor"] = 4
     add, array = zmesh.get(adder.remote(10))
     print(json.dumps([*results, zmesh.get(draw.remote(1)), add(int(array[-1]))]))

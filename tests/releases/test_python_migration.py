@@ -64,6 +64,20 @@ def test_memo_results_are_carried_over(old_python, program, tmp_path):
     assert files.items() < contents(tmp_path / "memo").items()
 
 
+def test_memo_results_of_the_last_release_are_carried_over_within_one_environment(program, tmp_path):
+    release = extract_release(LAST_RELEASE, tmp_path / "release")
+    before = run(tmp_path, "env", f"PYTHONPATH={release}", sys.executable, program, "memo").stdout
+    files = contents(tmp_path / "memo")
+    refusal = migrate(tmp_path, sys.executable, "memo", "--old-zmesh", "memo", program, "memo", status=2)
+    assert "memo does not contain the package zmesh" in refusal
+    for _ in range(2):
+        report = migrate(tmp_path, sys.executable, "memo", "--old-zmesh", "release", program, "memo")
+        assert f"carried over {len(files) - 1} of {len(files) - 1}" in report
+        assert run(tmp_path, sys.executable, program, "memo").stdout == before
+    assert files.items() < contents(tmp_path / "memo").items()
+    assert len(contents(tmp_path / "memo")) == len(files) + 6  # those that reach `parsed`; the others keep their keys
+
+
 STALE = """
 import sys, uuid, zmesh
 

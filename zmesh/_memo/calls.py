@@ -54,7 +54,7 @@ class _Request(NamedTuple):
 
     Attributes:
         known: The key, or the digests so far: those of the function and of some arguments.
-        code: The digest of the function, if that uses modules which a worker imports itself.
+        code: The keys of the function's `Digest.imported`, if it uses modules which a worker imports itself.
         imported: The `Digest.imported` of the arguments.
         sources: The folders and keys of the calls behind the arguments, if they might be stored under other keys.
     """
@@ -181,7 +181,7 @@ class Memo:
         return {_FUNCTION: self._code}
 
     def _code_to_check(self) -> str:
-        return self._code if imported_by(self._code) else ""
+        return " ".join(imported_by(self._code))
 
     def for_map(self) -> Callable[..., Any]:
         """Return a callable for `map`, which looks up and caches each item's result in the worker."""

@@ -23,9 +23,9 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._base.bounded import BoundedDict
-from zmesh._base.functions import closure_of, code_objects
+from zmesh._base.functions import CO_VARKEYWORDS, closure_of, code_objects
 from zmesh._base.generators import is_global_generator
-from zmesh._base.user_modules import is_user_module
+from zmesh._base.user_modules import ANNOTATORS, is_user_module
 from zmesh._memo.imports import imported_code
 from zmesh._memo.keys import ALWAYS_CHANGED, Digest, file_stamp, files_of, have_changed
 from zmesh._memo.names import is_own, path_of
@@ -56,13 +56,15 @@ class _Pass:
     classes: list[type[Any]] = field(default_factory=list)
     substitutes: dict[int, tuple[Any, Any]] = field(default_factory=dict)  # {id(): (value, its `__zmesh_key__`)}
     files: dict[str, tuple[int, ...] | None] = field(default_factory=dict)  # the stamps of the files in the value
+    is_check: bool = False  # see `_check_of`
+    has_annotations: bool = False  # whether it has met a class with some
     as_loaded: bool = False  # see `imported_code`
     uses_modules: bool = False  # whether it has met a part of the program that a worker imports itself
     imported: dict[str, Any] = field(default_factory=dict)  # see `Digest.imported`
     opened: set[int] = field(default_factory=set)  # the id() of the unpicklable values that are being hashed in parts
 
 
-# {id(): (function or class, what notices its changes, digest, the pass that computed it)}
+# {id(): (function or class, what notices its changes, digest, what the pass that computed it has found)}
 _roots: BoundedDict[int, tuple[Any, CapturedGlobals, str, _Pass]] = BoundedDict(_ROOTS_MAX)
 
 
@@ -96,8 +98,17 @@ def of_variables(values: dict[str, Any], of_ref: Callable[[ObjectRef[Any]], str]
 
 @ray_mode.durable_pickle()
 def as_loaded(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
-    """Return the digest of a value with the code that this process would run, even if its files have been edited."""
-    return _digest(value, _Pass(of_ref, as_loaded=True), [])
+    """Return the keys of a value's `Digest.imported` for the code that this process would run, even after edits."""
+    this_pass = _Pass(of_ref, as_loaded=True)
+    whole = _digest(value, this_pass, [])
+    return " ".join(this_pass.imported) or whole
+
+
+def _check_of(thing: Any, of_ref: Callable[[ObjectRef[Any]], str], *, as_loaded: bool) -> tuple[str, bool]:
+    """Return a digest of a function or class that pickling does not change, and whether it uses modules."""
+    own = _Pass(of_ref, is_check=True, as_loaded=as_loaded)
+    hasher = _Hasher(own, [thing])
+    return hasher.hash(hasher._code_of(thing)), own.uses_modules
 
 
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
@@ -192,8 +203,9 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Return the digest of a function or class. For a module-level one it is cached until something changes."""
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
         if self._pass.as_loaded:
-            inner = _Hasher(_Pass(self._pass.of_ref, as_loaded=True), [thing])
-            return str(inner.hash(inner._code_of(thing)))
+            check, uses_modules = _check_of(thing, self._pass.of_ref, as_loaded=True)
+            self._pass.imported |= {check: thing} if uses_modules else {}
+            return check
         known = _roots.get(id(thing))
         if held and known is not None and not (known[1].outdated(exactly=True) or have_changed(known[3].files)):
             _, captured, found, own = known
@@ -207,12 +219,13 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 with contextlib.suppress(SerializationError):
                     serialization.dumps_function(thing, captured=captured)
             found = inner.hash(inner._code_of(thing))
+            if own.uses_modules:
+                own.imported[_check_of(thing, own.of_ref, as_loaded=False)[0] if own.has_annotations else found] = thing
             if held:
-                _roots[id(thing)] = thing, captured, found, _Pass(str, files=own.files, uses_modules=own.uses_modules)
+                _roots[id(thing)] = thing, captured, found, _Pass(str, files=own.files, imported=own.imported)
         self._pass.classes += captured.classes
         self._pass.files.update(own.files)
-        if own.uses_modules:
-            self._pass.imported[_digest(("root", found), _Pass(str), [])] = thing
+        self._pass.imported.update(own.imported)
         return found
 
     def _code_of(self, thing: Any) -> Any:
@@ -225,7 +238,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         given = function.__defaults__, function.__kwdefaults__, captured
         used = None
         if is_user_module(function.__module__):
-            variables = _used(function) | _try_blocks(function.__code__)
+            variables = _used(function) | _rest_of_code(function)
             imports = imported_code(function, self._pass.files, as_loaded=self._pass.as_loaded)
             self._pass.uses_modules |= bool(imports) or any("." in name for name in variables)
             used = self._attributes(variables | {f"import {name}": code for name, code in imports.items()})
@@ -234,6 +247,9 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _of_class(self, cls: type[Any]) -> Any:
         # Python sets the other names with underscores, some of them when an instance is pickled.
         body = {name: value for name, value in vars(cls).items() if name[:2] != "__" or isinstance(value, _METHODS)}
+        self._pass.has_annotations |= not body.keys().isdisjoint(ANNOTATORS)
+        if self._pass.is_check:  # a worker's copy of the class has evaluated annotations in place of these functions
+            body = {name: value for name, value in body.items() if name not in ANNOTATORS}
         return "class", cls.__module__, cls.__qualname__, cls.__bases__, self._attributes(body)
 
     def _attributes(self, values: dict[str, Any]) -> list[tuple[str, str]]:
@@ -338,10 +354,19 @@ def _names(code: types.CodeType) -> tuple[set[str], set[str]]:
     return read, {name for inner in codes for name in inner.co_names}
 
 
-def _try_blocks(code: types.CodeType) -> dict[str, Any]:
-    """Return which instructions the `except` clauses cover. The instructions do not say where an `else` begins."""
-    catching = (one for one in code_objects(code) if any(start in one.co_code[::2] for start in _EXCEPT_CLAUSES))
-    return {f"try {index}": one.co_exceptiontable for index, one in enumerate(catching)}
+def _rest_of_code(function: types.FunctionType) -> dict[str, Any]:
+    """Return what `code_of` leaves out, where it can change a result. It is empty for most functions."""
+    rest: dict[str, Any] = {}
+    code = function.__code__
+    for index, inner in enumerate(code_objects(code)):
+        if any(start in inner.co_code[::2] for start in _EXCEPT_CLAUSES):
+            rest[f"try {index}"] = inner.co_exceptiontable  # the instructions do not say where an `else` begins
+        if inner.co_posonlyargcount and inner.co_flags & CO_VARKEYWORDS:
+            rest[f"slash {index}"] = inner.co_posonlyargcount  # it decides which keywords go to `**kwargs`
+    text = function.__doc__
+    if isinstance(text, str) and any(one.opname == "LOAD_CONST" and one.argval == text for one in dis.Bytecode(code)):
+        rest["the docstring"] = text  # an equal constant shares its place
+    return rest
 
 
 def _passed_on(code: types.CodeType) -> set[str]:

@@ -1,4 +1,4 @@
-"""Carries stored data over to another minor version of Python. Run it with the new Python and the new zmesh."""
+"""Carries stored data over from zmesh 0.5.0 or another minor version of Python. Run it in the new environment."""
 
 import argparse
 import base64
@@ -38,19 +38,22 @@ class RunError(Exception):
     """The program has failed, or has used no `memo=`."""
 
 
-def migrate_memo(old_python: str, program: list[str], sources: list[str]) -> Iterator[tuple[str, str]]:
+def migrate_memo(old_python: str, old_zmesh: str, program: list[str], sources: list[str]) -> Iterator[tuple[str, str]]:
     """Run a program under each Python. Yield each result in the folders that it uses, with its problem or "".
+
+    Args:
+        old_zmesh: The directory from which the first run imports zmesh, or "" for the one that is installed.
 
     Raises:
         RunError: After the results, if there are any.
     """
     here = Path(__file__).resolve().parent
-    path = os.pathsep.join([str(here / "site"), str(here), *filter(None, [os.environ.get("PYTHONPATH")])])
     with tempfile.TemporaryDirectory(prefix="zmesh-migration-") as directory:
         records = Path(directory)
 
         def run(python: str, earlier: str) -> int:
-            settings = json.dumps([directory, earlier, sources])
+            folders = [str(here / "site"), str(here), "" if earlier else old_zmesh, os.environ.get("PYTHONPATH")]
+            path, settings = os.pathsep.join(filter(None, folders)), json.dumps([directory, earlier, sources])
             variables = {"PYTHONPATH": path, "ZMESH_NODE": "local", "ZMESH_MIGRATION": settings}
             return subprocess.call([python, *program], env=os.environ | variables)
 
@@ -171,6 +174,7 @@ def main() -> None:
     parser.add_argument("old_python", metavar="OLD_PYTHON", help="the interpreter that has stored the data")
     commands = parser.add_subparsers(dest="command", required=True)
     memo = commands.add_parser("memo", help="run a program under each Python, and carry over its memo= results")
+    memo.add_argument("--old-zmesh", metavar="DIRECTORY", help="where the old zmesh is, if OLD_PYTHON has the new one")
     memo.add_argument("program", metavar="PROGRAM.py")
     memo.add_argument("arguments", nargs=argparse.REMAINDER, metavar="ARGUMENT")
     files = commands.add_parser("files", help="convert Stores, checkpoints, studies, searchers and preprocessors")
@@ -185,7 +189,10 @@ def main() -> None:
         parser.error(f"{missing[0]} does not exist")
     sources = [*map(os.path.abspath, options.source)]
     if options.command == "memo":
-        outcomes = migrate_memo(os.path.abspath(old_python), [options.program, *options.arguments], sources)
+        old_zmesh = os.path.abspath(options.old_zmesh) if options.old_zmesh else ""
+        if old_zmesh and not os.path.isfile(os.path.join(old_zmesh, "zmesh", "__init__.py")):
+            parser.error(f"{options.old_zmesh} does not contain the package zmesh")
+        outcomes = migrate_memo(os.path.abspath(old_python), old_zmesh, [options.program, *options.arguments], sources)
     else:
         outcomes = migrate_files(Migration(old_python, sources), options.paths)
     sys.exit(0 if _report(outcomes) else 1)

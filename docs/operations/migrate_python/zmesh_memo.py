@@ -1,7 +1,7 @@
-"""Pairs the `memo=` results of two runs of one program, under the old Python and under the new one.
+"""Pairs the `memo=` results of two runs of one program, in the old environment and in the new one.
 
-Both runs have the same source, so a call can be named by its values and by where its functions are defined. Under the
-old Python, each call records that name with the file that zmesh has chosen for it. Under the new one, a call that is
+Both runs have the same source, so a call can be named by its values and by where its functions are defined. In the
+first run, each call records that name with the file that zmesh has chosen for it. In the second, a call that is
 not cached loads that file instead of running, and zmesh stores the value under the new key.
 
 Every process of both runs imports this module, with zmesh 0.5.0 or later.
@@ -147,6 +147,7 @@ def _portable_digests() -> Any:
             return "class", cls.__module__, cls.__qualname__, cls.__bases__, self._attributes(body)
 
     digests._Hasher = Hasher
+    digests._rest_of_code = lambda function: {}  # 0.5.0 lacks it, and both runs have the same source
     if imported_code := getattr(digests, "imported_code", None):
         digests.imported_code = lambda *args, **kwargs: dict.fromkeys(imported_code(*args, **kwargs))
     return digests
