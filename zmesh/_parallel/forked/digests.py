@@ -3,16 +3,16 @@
 import contextlib
 import io
 import math
-import zlib
 from collections.abc import Callable
 from typing import Any
 
 from zmesh._base import pickling
+from zmesh._base.checksums import checksum_of
 from zmesh._runtime.values import reducers
 from zmesh._runtime.values.scanning import scan
 from zmesh._runtime.values.snapshots import outline_of as outline_in_process
 
-EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a CRC-32 of each later chunk
+EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a checksum of each later chunk
 
 
 def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int], list[Any]]:
@@ -60,7 +60,7 @@ def _digest(
         size += len(view)
         if size > size_max:
             raise OverflowError
-        chunks.append(bytes(view) if size <= EXACT_BYTES_MAX else zlib.crc32(view))
+        chunks.append(bytes(view) if size <= EXACT_BYTES_MAX else checksum_of(view))
 
     def outline_and_keep(part: Any) -> Any:
         reduced = outline(part)

@@ -15,10 +15,10 @@ import pickle
 import sys
 import threading
 import types
-import zlib
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
+from zmesh._base.checksums import checksum_of
 from zmesh._runtime.program.warning_filters import repeating_imports
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.module_state import (
@@ -154,7 +154,7 @@ class Heir:
         own = parts_of(owner).get(key, _ABSENT)
         if self._is_claimed(own):
             own = _ABSENT
-        if own is not _ABSENT and zlib.crc32(dumps(own, []) or b"") == variable.checksum:
+        if own is not _ABSENT and checksum_of(dumps(own, []) or b"") == variable.checksum:
             return
         (data,) = self._fetch([variable.data])
         try:

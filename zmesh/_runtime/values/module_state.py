@@ -16,6 +16,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from zmesh._base.checksums import checksum_of
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import ANNOTATORS, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
@@ -267,5 +268,5 @@ class Recorder:
                 parts = parts_of(value) if depth and is_record and len(parts_of(value)) <= PARTS_MAX else {}
                 return Variable(id(value), parts=self._record_all(parts, module, depth - 1))
             identity = 0 if cls in PLAIN else id(value)
-            self._pickled[id(value)] = value, Variable(identity, self._wrap(data), zlib.crc32(data))
+            self._pickled[id(value)] = value, Variable(identity, self._wrap(data), checksum_of(data))
         return self._pickled[id(value)][1]

@@ -10,13 +10,13 @@ import functools
 import pickle
 import sys
 import types
-import zlib
 from collections.abc import Callable
 from enum import Enum
 from time import perf_counter
 from typing import Any
 
 from zmesh._base import pickling
+from zmesh._base.checksums import checksum_of
 from zmesh._base.generators import is_global_generator
 from zmesh._runtime.values import main_module, reducers
 from zmesh._runtime.values.scanning import scan
@@ -25,7 +25,7 @@ from zmesh.exceptions import SerializationError
 CHEAP_S = 0.00025  # a function's cheapest variables are compared before every call, for up to this long in all
 BUDGET_SHARE = 0.2  # the share of the elapsed time that this process may spend comparing the others
 BUDGET_MIN_S, BUDGET_MAX_S = 0.2, 1.0  # the budget at the start, and the most that can be saved up
-EXACT_BYTES_MAX = 128 << 20  # a snapshot keeps this many bytes of a pickle, and only a CRC-32 of each later chunk
+EXACT_BYTES_MAX = 128 << 20  # a snapshot keeps this many bytes of a pickle, and only a checksum of each later chunk
 PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
 PLAIN_BYTE_S = 1e-8  # about the time that each of their bytes takes, which is too short to measure reliably
 
@@ -322,7 +322,7 @@ class Record:
         def compare(view: memoryview) -> None:
             chunk = next(chunks, b"")
             if isinstance(chunk, int):
-                is_equal = chunk == zlib.crc32(view)
+                is_equal = chunk == checksum_of(view)
             else:
                 is_equal = len(chunk) == len(view) and chunk.startswith(view)  # `==` is many times slower for a view
             if not is_equal:
@@ -336,7 +336,7 @@ class Record:
 
     def _append(self, view: memoryview) -> None:
         self.size += len(view)
-        self._chunks.append(bytes(view) if self.size <= EXACT_BYTES_MAX else zlib.crc32(view))
+        self._chunks.append(bytes(view) if self.size <= EXACT_BYTES_MAX else checksum_of(view))
 
     def _outline_and_keep(self, value: Any) -> Any:
         self.is_plain = False

@@ -9,10 +9,10 @@ import contextlib
 import os
 import sys
 import types
-import zlib
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from zmesh._base.checksums import checksum_of
 from zmesh._base.digest import blake2b
 from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction
@@ -86,7 +86,7 @@ class Hasher:
         if len(view) <= LARGE_BYTES:
             return True  # the pickler writes it
         self._nbytes += len(view)
-        self._checksum = zlib.crc32(view, self._checksum) if self._reads_buffers else self._checksum
+        self._checksum = checksum_of(view, self._checksum) if self._reads_buffers else self._checksum
         return False
 
     def _outline(self, value: Any) -> Any:
