@@ -447,6 +447,22 @@ def test_a_change_to_a_large_variable_is_seen_or_raises(run):
     )
 
 
+@pytest.mark.parametrize("item", ["str(n)", "shared", "table", "range(n)", "nested"])
+def test_a_change_is_found_in_a_table_with_shared_cyclic_or_other_parts(run, item):
+    run(f"""
+        table, shared, nested = [], "x" * 10_000_000, ()
+        for _ in range(60):
+            nested = nested, nested
+        table += [{item} for n in range(2000)] + [1]
+        def last():
+            return repr(table[-1])
+        with Pool(1) as pool:
+            for value in 1, 1.0, True:
+                table[-1] = value
+                assert pool.apply(last) == repr(value)
+    """)
+
+
 SLEEPING = """
 import subprocess
 def work(_):

@@ -4,7 +4,7 @@ import contextlib
 import io
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 from zmesh._base import pickling
 from zmesh._base.checksums import checksum_of
@@ -13,6 +13,8 @@ from zmesh._runtime.values.scanning import scan
 from zmesh._runtime.values.snapshots import outline_of as outline_in_process
 
 EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a checksum of each later chunk
+TABLE_ITEMS_MIN = 1_000  # a plain container of this length is pickled without a memo, which is four times as fast
+TABLE_ITEM_BYTES_MAX = 256  # on average. Without a memo, shared parts are repeated, so there must be a limit
 
 
 def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int], list[Any]]:
@@ -20,6 +22,9 @@ def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int]
 
     So is a part that cannot be pickled, and a value whose pickle exceeds `size_max` bytes.
     """
+    if type(value) in (dict, list, tuple, set) and len(value) >= TABLE_ITEMS_MIN:
+        with contextlib.suppress(Exception):
+            return _digest(value, {}, _refuse, min(size_max, TABLE_ITEM_BYTES_MAX * len(value)), has_memo=False)
     try:
         return _digest(value, pickling.dispatch_table(), outline_of, size_max)
     except OverflowError:
@@ -48,8 +53,12 @@ def outline_of(value: Any) -> Any:
     return NotImplemented if type(value).__module__ == "pyarrow.lib" else outline_in_process(value)
 
 
+def _refuse(part: Any) -> NoReturn:
+    raise TypeError("it is not a built-in container, a number or a string")
+
+
 def _digest(
-    value: Any, table: pickling.DispatchTable, outline: Callable[[Any], Any], size_max: float
+    value: Any, table: pickling.DispatchTable, outline: Callable[[Any], Any], size_max: float, *, has_memo: bool = True
 ) -> tuple[list[bytes | int], list[Any]]:
     chunks: list[bytes | int] = []
     identities: list[Any] = []
@@ -68,5 +77,5 @@ def _digest(
             identities.append(part)
         return reduced
 
-    scan(value, table, outline_and_keep, append, append)
+    scan(value, table, outline_and_keep, append, append, has_memo=has_memo)
     return chunks, identities

@@ -21,6 +21,8 @@ def scan(
     write: Callable[[memoryview], None],
     write_buffer: Callable[[memoryview], bool | None],
     memo: dict[int, tuple[int, Any]] | None = None,
+    *,
+    has_memo: bool = True,
 ) -> None:
     """Pass the pickle of a value to `write`, chunk by chunk. Runs user code.
 
@@ -29,10 +31,11 @@ def scan(
             be a valid call.
         write_buffer: Gets the data of each array, without a copy. If it returns True, the data goes to `write` too.
         memo: Receives the objects that were pickled, by their id(), even if pickling fails.
+        has_memo: If False, an object is pickled again wherever it occurs, and a cycle raises an exception.
     """
     file = types.SimpleNamespace(write=lambda data: write(pickle.PickleBuffer(data).raw()))
     pickler = _Pickler(file, 5, buffer_callback=lambda buffer: write_buffer(buffer.raw()))
-    pickler.dispatch_table = reducers
+    pickler.dispatch_table, pickler.fast = reducers, not has_memo
     pickler.reducer_override = outline  # type: ignore[method-assign]
     THREAD.ref_lists.append(deque(maxlen=0))  # not a list, since this pickle is not sent
     try:
