@@ -1,6 +1,9 @@
 """What counts as the same function or argument in another run of a program."""
 
 import datetime
+import gc
+import os
+import random
 import types
 from collections import OrderedDict
 from typing import Any
@@ -70,6 +73,102 @@ def test_a_slash_and_a_docstring_count_where_they_change_a_result(first, second,
         return digest(space["f"], str)
 
     assert (digest_of(first) == digest_of(second)) == is_equal
+
+
+RECORDS = {
+    "model": "class Record(pydantic.BaseModel):",
+    "pydantic dataclass": "@pydantic.dataclasses.dataclass\nclass Record:",
+    "dataclass": "@dataclasses.dataclass\nclass Record:",
+    "dataclass with slots": "@dataclasses.dataclass(slots=True, frozen=True)\nclass Record:",
+    "attrs": "@attrs.define\nclass Record:",
+    "named tuple": "class Record(typing.NamedTuple):",
+}
+VALIDATOR = "a: int; b: int\n @pydantic.field_validator({!r})\n def check(cls, value): return -value"
+
+
+@pytest.mark.parametrize(
+    ("kinds", "body", "values"),
+    [
+        (RECORDS, "rate: int = {}", (1, 2)),
+        (RECORDS, "{}: int; {}: int", ("ab", "ba")),
+        (RECORDS, "rate: int\n def __call__(self): return {}", (1, 2)),
+        (RECORDS, "rate: int\n predict = staticmethod(statistics.{})", ("mean", "median")),
+        (["dataclass"], "rate: int\n predict = statistics.{}", ("mean", "median")),
+        (RECORDS, "rate: int\n def predict(self): return {}", (1, 2)),
+        (["model", "pydantic dataclass"], "rate: {} = 1", ("int", "float")),
+        (["model", "pydantic dataclass"], "rate: int = pydantic.Field(gt={})", (1, 2)),
+        (["model", "pydantic dataclass"], "rate: int = pydantic.Field(default_factory=lambda: {})", (1, 2)),
+        (["model", "pydantic dataclass"], VALIDATOR, "ab"),
+        (["model"], "_rate: int = {}", (1, 2)),
+        (["model"], "class Inner(pydantic.BaseModel): rate: int = {}\n inner: list[Inner]\n", (1, 2)),
+        (["dataclass"], "rate: int = dataclasses.field(default_factory=lambda: {})", (1, 2)),
+        (["attrs"], "rate: int = attrs.field(factory=lambda: {})", (1, 2)),
+        (["attrs"], "rate: int = attrs.field(converter={})", ("int", "float")),
+    ],
+)
+def test_the_fields_of_a_record_count(kinds, body, values):
+    for package in "attrs", "pydantic":
+        pytest.importorskip(package)
+
+    def digest_of(kind, value, is_collected=False):
+        space = {"__name__": "__main__"}
+        text = body.format(*value) if body.count("{}") == 2 else body.format(value)
+        exec(f"import attrs, dataclasses, pydantic, statistics, typing\n{RECORDS[kind]}\n {text}", space)
+        if is_collected:
+            gc.collect(1)
+        return digest(space["Record"], str)
+
+    for kind in kinds:
+        assert (
+            digest_of(kind, values[0], is_collected=True) == digest_of(kind, values[0]) != digest_of(kind, values[1])
+        ), kind
+
+
+WRAPPINGS = [
+    "[INNER, lock]",
+    "dict(a=INNER, b=lock)",
+    "(lock, INNER)",
+    "{1: INNER, 2: 0}",
+    "collections.defaultdict(list, {None: INNER, 'b': 0})",
+    "collections.Counter({None: 1, INNER if callable(INNER) else closure(INNER, 0): 2})",
+    "collections.deque([INNER, lock])",
+    "functools.cache(closure(INNER, lock))",
+    "functools.partial(print, INNER)",
+    "functools.partial(print, INNER, lock)",
+    "types.SimpleNamespace(a=INNER, b=lock)",
+    "Holder(INNER, lock)",
+    "Holder(INNER, lock).method",
+    "closure(INNER, lock)",
+    "closure(INNER, None)",
+    "lambda inner=INNER, lock=lock: inner",
+    "lambda: (INNER, root)",
+    "type('Class', (Holder,), dict(__module__='__main__', a=INNER, b=lock))",
+]
+HOLDERS = """
+import collections, functools, threading, types
+lock = threading.Lock()
+class Holder:
+    first: object
+    def __init__(self, first, second): self.first, self.second, self.itself = first, second, self
+    def method(self): pass
+def closure(first, second): return lambda: (first, second)
+"""
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "60"))))
+def test_a_helper_counts_however_it_is_held_beside_what_cannot_be_hashed(seed):
+    generator = random.Random(seed)
+    wrappings = generator.choices(WRAPPINGS, k=generator.randint(1, 4))
+
+    def digest_of(result):
+        space = {"__name__": "__main__"}
+        lines = [HOLDERS, f"def v0(): return {result}"]
+        for index, wrapping in enumerate(wrappings):
+            lines.append(f"v{index + 1} = " + wrapping.replace("INNER", f"v{index}"))
+        exec("\n".join([*lines, f"def root(): return v{len(wrappings)}"]), space)
+        return digest(space["root"], str)
+
+    assert digest_of(1) == digest_of(1) != digest_of(2), wrappings
 
 
 def test_a_function_and_an_argument_count_with_all_of_the_program_to_which_they_refer() -> None:

@@ -116,8 +116,10 @@ def test_a_module_that_is_imported_by_a_literal_name_is_in_the_key(tmp_path, exp
 
 
 SCRIPT_CLASSES = """
-import dataclasses, enum, functools, typing, helper, zmesh
+import dataclasses, enum, functools, typing, helper, pydantic, zmesh
 
+class Kind(enum.Enum):
+    FIRST = 1
 class Pair(typing.NamedTuple):
     left: int = 0
 @dataclasses.dataclass
@@ -127,14 +129,20 @@ class Settings:
         return self.rate * helper.RATE
 class Annotated:
     size: int
-class Kind(enum.Enum):
-    FIRST = 1
+    thing: helper.Thing | None = None
+class Model(pydantic.BaseModel):
+    rate: float = pydantic.Field(0.5, gt=0)
+    inner: "list[Model] | Kind" = pydantic.Field(default_factory=lambda: [])
+    @pydantic.field_validator("rate")
+    @classmethod
+    def scaled(cls, rate):
+        return rate * helper.RATE
 def scale(value):
     return helper.RATE
 
 zmesh.init("local", num_cpus=1)
 cached, refs = zmesh.remote(memo="cache"), []
-for value in Pair(), Settings(), Annotated(), Kind.FIRST:
+for value in Pair(), Settings(), Annotated(), Model(), Kind.FIRST:
     refs += [cached(scale).remote(value), cached(lambda: scale(value)).remote()]
     refs += [cached(functools.partial(scale, value)).remote()]
 print(sum(ref.source is not None for ref in refs), *{*zmesh.get(refs)})
@@ -142,9 +150,10 @@ print(sum(ref.source is not None for ref in refs), *{*zmesh.get(refs)})
 
 
 def test_results_with_the_classes_of_the_script_are_found_without_a_task(tmp_path):
+    pytest.importorskip("pydantic")
     (tmp_path / "main.py").write_text(SCRIPT_CLASSES)
-    for rate, submitted in (1, 12), (1, 0), (22, 12), (1, 0):
-        (tmp_path / "helper.py").write_text(f"RATE = {rate}")
+    for rate, submitted in (1, 15), (1, 0), (22, 15), (1, 0):
+        (tmp_path / "helper.py").write_text(f"RATE = {rate}\nclass Thing: pass")
         printed = subprocess.check_output([sys.executable, "-B", "main.py"], cwd=tmp_path, text=True)
         assert printed == f"{submitted} {rate}\n"
 

@@ -14,8 +14,8 @@ import itertools
 import pickle
 import sys
 import types
-from collections import OrderedDict
-from collections.abc import Callable
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -57,7 +57,7 @@ class _Pass:
     substitutes: dict[int, tuple[Any, Any]] = field(default_factory=dict)  # {id(): (value, its `__zmesh_key__`)}
     files: dict[str, tuple[int, ...] | None] = field(default_factory=dict)  # the stamps of the files in the value
     is_check: bool = False  # see `_check_of`
-    has_annotations: bool = False  # whether it has met a class with some
+    has_annotations: bool = False  # whether it has met a class of the script that has some
     as_loaded: bool = False  # see `imported_code`
     uses_modules: bool = False  # whether it has met a part of the program that a worker imports itself
     imported: dict[str, Any] = field(default_factory=dict)  # see `Digest.imported`
@@ -123,6 +123,13 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             self.dispatch_table = pickling.dispatch_table()
         self._pass = this_pass
         self._visited = visited  # functions and classes seen so far: they may refer to themselves
+        self._error: TypeError | None = None
+
+    def dump(self, value: Any) -> None:
+        """Add a whole value. If a part of a dict fails, joblib tries again, and may then skip that part."""
+        super().dump(value)
+        if self._error is not None:
+            raise self._error
 
     def save(self, value: Any) -> None:
         """Add a value to the digest. The pickler calls this for each part of a value."""
@@ -133,7 +140,15 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             self.write(pickle.GLOBAL + f"{module}\n{name}\n".encode())  # as pickle writes a class with that path
             self.memoize(value)
         else:
-            super().save(self._substitute(value))
+            try:
+                super().save(self._substitute(value))
+            except TypeError as error:
+                self._error = error
+                raise
+
+    def _batch_setitems(self, items: Iterable[Any], *rest: Any) -> None:
+        """Add the items of a mapping. If the keys cannot be sorted, joblib reads them twice."""
+        super()._batch_setitems(list(items), *rest)
 
     def save_reduce(self, function: Any, args: Any, state: Any = None, *rest: Any, obj: Any = None) -> None:
         """Add an instance to the digest, given what its `__reduce__` has returned."""
@@ -219,8 +234,10 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 with contextlib.suppress(SerializationError):
                     serialization.dumps_function(thing, captured=captured)
             found = inner.hash(inner._code_of(thing))
-            if own.uses_modules:
-                own.imported[_check_of(thing, own.of_ref, as_loaded=False)[0] if own.has_annotations else found] = thing
+            check, uses_modules = found, own.uses_modules
+            if uses_modules and own.has_annotations:
+                check, uses_modules = _check_of(thing, own.of_ref, as_loaded=False)
+            own.imported = {check: thing} if uses_modules else {}
             if held:
                 _roots[id(thing)] = thing, captured, found, _Pass(str, files=own.files, imported=own.imported)
         self._pass.classes += captured.classes
@@ -247,9 +264,13 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _of_class(self, cls: type[Any]) -> Any:
         # Python sets the other names with underscores, some of them when an instance is pickled.
         body = {name: value for name, value in vars(cls).items() if name[:2] != "__" or isinstance(value, _METHODS)}
-        self._pass.has_annotations |= not body.keys().isdisjoint(ANNOTATORS)
-        if self._pass.is_check:  # a worker's copy of the class has evaluated annotations in place of these functions
+        # A worker's copy of a script's class lacks the functions for its annotations. Where a decorator has added
+        # slots, they refer to the class that it has replaced, and so change when that is collected.
+        is_copied = cls.__module__ == "__main__" and not body.keys().isdisjoint(ANNOTATORS)
+        self._pass.has_annotations |= is_copied
+        if (is_copied and self._pass.is_check) or vars(cls).get("__slots__"):
             body = {name: value for name, value in body.items() if name not in ANNOTATORS}
+        body |= _rest_of_class(cls)
         return "class", cls.__module__, cls.__qualname__, cls.__bases__, self._attributes(body)
 
     def _attributes(self, values: dict[str, Any]) -> list[tuple[str, str]]:
@@ -265,19 +286,33 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 value = type(value).__name__, value.__func__
             elif isinstance(value, functools.cached_property):
                 value = value.func
+            count = len(self._visited)
             try:
                 found.append((name, _digest(value, self._pass, self._visited)))
             except Exception as error:
                 if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
                     raise  # of a ref whose value is needed
-                found.append((name, self._of_unhashable(value)))
+                self._forget_visits(count)
+                found.append((name, type(value).__qualname__ if name in ANNOTATORS else self._of_unhashable(value)))
         return found
+
+    def _forget_visits(self, count: int) -> None:
+        """Have the code that a failed attempt has met hashed again, since it is in no digest.
+
+        Stored keys depend on the positions, and on the `__replace__` that all dataclasses share counting as met.
+        """
+        for index, one in enumerate(self._visited[count:], count):
+            if getattr(one, "__module__", "") != "dataclasses":
+                self._visited[index] = None
 
     def _of_unhashable(self, value: Any) -> str:
         """Return the digest of the parts of a value that can be hashed. Of a library's object, that is its type."""
         kind = type(value)
         if hasattr(kind, "__zmesh_key__"):
             return self._of_parts(value.__zmesh_key__())
+        if kind is types.FunctionType and is_user_module(value.__module__):  # its closure or defaults cannot be hashed
+            self._visited.append(value)
+            return self._of_parts(self._code_of(value))
         parts = {} if id(value) in self._pass.opened else _parts_of(value)
         self._pass.opened.add(id(value))
         try:
@@ -309,16 +344,18 @@ def _describe_tensor(tensor: Any, torch: Any) -> Any:
 
 
 def _parts_of(value: Any) -> dict[str, Any]:
-    """Return {name: part} of a container, a partial, a bound method or an instance of one of the program's classes."""
+    """Return {name: part} of a container, a partial, a bound method, a wrapper or an instance of the program's."""
     parts: dict[str, Any] = {}
     if isinstance(value, dict):
         parts = {f"item {index}": pair for index, pair in enumerate(value.items())}
-    elif isinstance(value, list | tuple):
+    elif isinstance(value, list | tuple | deque):
         parts = {f"item {index}": item for index, item in enumerate(value)}
     elif isinstance(value, functools.partial):
         parts = {"func": value.func, "args": value.args, "keywords": value.keywords}
     elif isinstance(value, types.MethodType):
         parts = {"func": value.__func__, "self": value.__self__}
+    elif "__wrapped__" in getattr(value, "__dict__", ()):
+        parts = {"wrapped": vars(value)["__wrapped__"]}
     if isinstance(value, _NAMESPACES) or is_user_module(type(value).__module__):
         parts |= {"class": type(value), "attributes": object.__getstate__(value)}
     return parts
@@ -366,6 +403,24 @@ def _rest_of_code(function: types.FunctionType) -> dict[str, Any]:
     text = function.__doc__
     if isinstance(text, str) and any(one.opname == "LOAD_CONST" and one.argval == text for one in dis.Bytecode(code)):
         rest["the docstring"] = text  # an equal constant shares its place
+    return rest
+
+
+def _rest_of_class(cls: type[Any]) -> dict[str, Any]:
+    """Return the fields and settings that pydantic has moved out of the body of a model. Other classes have none."""
+    attributes = vars(cls)
+    if "__pydantic_fields__" not in attributes:
+        return {}
+    fields = attributes["__pydantic_fields__"]
+    rest = {"field order": list(fields), "dataclass settings": attributes.get("__pydantic_config__")}
+    options = [option for option in sys.modules["pydantic.fields"].FieldInfo.__slots__ if option[0] != "_"]
+    for name, info in fields.items():
+        rest[f"field {name}"] = [getattr(info, option, None) for option in options]
+    for name, private in attributes.get("__private_attributes__", {}).items():
+        rest[f"private {name}"] = private.default, private.default_factory
+    decorators = attributes["__pydantic_decorators__"]
+    for kind in decorators.__dataclass_fields__:
+        rest |= {f"{kind} {name}": decorator.info for name, decorator in getattr(decorators, kind).items()}
     return rest
 
 

@@ -68,7 +68,8 @@ def _without_lines(code: types.CodeType) -> Any:
             parts.append(_without_lines(instruction.argval))
         elif instruction.opname != "NOP" and (following is None or following.argval != "__firstlineno__"):
             parts.append((instruction.opname, instruction.argval))
-    return parts, code.co_exceptiontable, code.co_varnames, code.co_argcount, code.co_kwonlyargcount, code.co_flags
+    counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
+    return parts, code.co_exceptiontable, code.co_varnames, counts, code.co_flags
 
 
 def _imported_names(code: types.CodeType, package: str | None) -> Iterator[str]:

@@ -453,13 +453,25 @@ def test_a_change_is_found_in_a_table_with_shared_cyclic_or_other_parts(run, ite
         table, shared, nested = [], "x" * 10_000_000, ()
         for _ in range(60):
             nested = nested, nested
-        table += [{item} for n in range(2000)] + [1]
+        table += ["first", *({item} for n in range(2000)), 1]
         def last():
             return repr(table[-1])
         with Pool(1) as pool:
             for value in 1, 1.0, True:
                 table[-1] = value
                 assert pool.apply(last) == repr(value)
+    """)
+
+
+def test_a_table_whose_rows_are_no_longer_shared_has_changed(run):
+    run("""
+        table = ["first", *[[0]] * 2000]
+        def is_shared():
+            return table[1] is table[2]
+        with Pool(1) as pool:
+            assert pool.apply(is_shared)
+            table[1] = [0]
+            assert not pool.apply(is_shared)
     """)
 
 

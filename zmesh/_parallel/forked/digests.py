@@ -4,7 +4,7 @@ import contextlib
 import io
 import math
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 from zmesh._base import pickling
 from zmesh._base.checksums import checksum_of
@@ -13,8 +13,9 @@ from zmesh._runtime.values.scanning import scan
 from zmesh._runtime.values.snapshots import outline_of as outline_in_process
 
 EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a checksum of each later chunk
-TABLE_ITEMS_MIN = 1_000  # a plain container of this length is pickled without a memo, which is four times as fast
-TABLE_ITEM_BYTES_MAX = 256  # on average. Without a memo, shared parts are repeated, so there must be a limit
+TABLE_ITEMS_MIN = 1_000  # a table of this many strings is pickled without a memo, which is three times as fast
+TABLE_ITEM_BYTES_MAX = 128  # on average. Without a memo, a shared string is repeated, so there must be a limit
+_SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
 
 
 def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int], list[Any]]:
@@ -22,9 +23,9 @@ def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int]
 
     So is a part that cannot be pickled, and a value whose pickle exceeds `size_max` bytes.
     """
-    if type(value) in (dict, list, tuple, set) and len(value) >= TABLE_ITEMS_MIN:
-        with contextlib.suppress(Exception):
-            return _digest(value, {}, _refuse, min(size_max, TABLE_ITEM_BYTES_MAX * len(value)), has_memo=False)
+    with contextlib.suppress(OverflowError, RuntimeError):  # it is too large, or another thread is changing it
+        if _is_table_of_strings(value):
+            return _digest(value, {}, outline_of, min(size_max, TABLE_ITEM_BYTES_MAX * len(value)), has_memo=False)
     try:
         return _digest(value, pickling.dispatch_table(), outline_of, size_max)
     except OverflowError:
@@ -53,8 +54,13 @@ def outline_of(value: Any) -> Any:
     return NotImplemented if type(value).__module__ == "pyarrow.lib" else outline_in_process(value)
 
 
-def _refuse(part: Any) -> NoReturn:
-    raise TypeError("it is not a built-in container, a number or a string")
+def _is_table_of_strings(value: Any) -> bool:
+    """Return whether a value is a long container of scalars that begins with a string. Numbers never use the memo."""
+    if type(value) not in (dict, list, tuple, set) or len(value) < TABLE_ITEMS_MIN:
+        return False
+    columns = (value, value.values()) if type(value) is dict else (value,)
+    has_strings = any(type(next(iter(column))) is str for column in columns)
+    return has_strings and all(_SCALARS.issuperset(map(type, column)) for column in columns)
 
 
 def _digest(
