@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker, describe, died
-from zmesh._core.effects import Connect, Disconnect, Exit, Interrupt, Recycle, Resolved, Show, Warn
+from zmesh._core.effects import Connect, Disconnect, Exit, Interrupt, Recycle, Resolved, Show, UnhandledError, Warn
 from zmesh._core.records import IS_UNLISTED, LEASED, NOT_STARTED, Entry, Inputs, Task
 from zmesh._core.roles.blocking import CALL_WAIT_S
 from zmesh._core.roles.task_leases import DRAIN_S
@@ -55,6 +55,24 @@ def test_late_success_of_an_earlier_attempt_is_ignored_while_the_retry_runs(driv
     assert task.state == LEASED
     driver.done(task, peer=W2)
     assert task.value == b"r"
+
+
+@pytest.mark.parametrize("retries", [0, 3])
+@pytest.mark.parametrize("state", ["running", "finished", "not in the black box"])
+def test_task_that_the_end_of_its_job_stops_is_neither_reported_nor_run_again(
+    driver: Driver, retries: int, state: str
+) -> None:
+    """A task with a callback is not cancelled at exit. A generator has one when its reader has gone."""
+    task = driver.submit(driver.core.new_spec(D, "f", CPU, max_retries=retries))
+    task.waiter = object()
+    driver.steal()
+    driver.core.unresolved.drop_tasks(driver.now)
+    boxed = None if state == "not in the black box" else task
+    driver.receive(NODE, died(W, boxed, status=0, reason=m.KILL_JOB_ENDED, over=state == "finished"))
+    driver.pass_time(DRAIN_S)
+    assert (task.status, task.value[0]) == (m.ERROR, "NotRunningError")
+    driver.core.tasks.unhandled.report_all()
+    assert driver.did(UnhandledError) == []
 
 
 def test_segment_of_a_result_for_an_unknown_task_is_freed(driver: Driver) -> None:

@@ -282,3 +282,22 @@ def test_unfinished_tasks_are_reported_at_exit(tmp_path: pathlib.Path) -> None:
     assert run_program(tmp_path, f"{code}refs = [sleep.remote(60)]").stderr == ""
     broken = run_program(tmp_path, f"{code}sleep.remote(60)\nraise ValueError")
     assert "dropped" not in broken.stderr
+
+
+def test_a_generator_that_the_exit_stops_is_not_reported_as_failed(tmp_path: pathlib.Path) -> None:
+    """The program has read all the items that it wants, and lives on until another worker has exited."""
+    done = run_program(
+        tmp_path,
+        """
+@zmesh.remote(max_retries=0, num_cpus=0.1)
+def items():
+    yield "last"
+    time.sleep(1000)
+@zmesh.remote(num_cpus=0.1)
+def exits_slowly():
+    atexit.register(time.sleep, 1)
+print(zmesh.get(next(items.remote())))
+zmesh.get(exits_slowly.remote())
+""",
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "last\n", "")

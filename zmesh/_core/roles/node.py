@@ -58,6 +58,7 @@ from zmesh._core.timers import Timers
 from zmesh._wire.constraints import CONSTRAINT_PLENTY, NODE, SPREAD
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
 from zmesh._wire.messages import (
+    KILL_JOB_ENDED,
     CancelObject,
     DeathHandled,
     Demand,
@@ -428,6 +429,8 @@ class NodeCore:
         self.clients.local.pop(peer, None)
         self.copies.client_gone(peer, now)
         borrowers = {victim: 1 for victim in worker.victims if self.clients.alive(victim)}
+        if not reason and self.job_workers.is_ending(worker.job):
+            reason = KILL_JOB_ENDED
         notice = WorkerDied(peer, worker.pid, status, owner, seq, attempt, worker.reason or reason, tail)
         notice.over = box is not None and box.finished
         notice.detail = worker.detail

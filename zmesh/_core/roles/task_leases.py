@@ -298,7 +298,8 @@ class TaskLeases:
             charged = None
         elif message.over and charged is not None and charged.spec.max_retries and not charged.cancelled:
             charged = None  # the task finished and only the result is lost, so the rerun does not use up a retry
-        failed = [task for task in thief.leased.values() if task is charged or task.changed_input]
+        is_ending = self._tasks.is_ending
+        failed = [task for task in thief.leased.values() if task is charged or task.changed_input or is_ending]
         self._requeue(thief, [task for task in thief.leased.values() if task not in failed], now)
         for task in failed:
             self._fail_attempt(thief, task, message, now, was_running=task is charged)

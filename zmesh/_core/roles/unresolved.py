@@ -38,6 +38,7 @@ class Unresolved:
 
     def drop_tasks(self, now: float) -> list[Task]:
         """Cancel the tasks of a job that is ending. Return those whose results were never requested."""
+        self._tasks.is_ending = True
         tasks = [task for task in self.all() if type(task) is Task]
         lost = [
             task

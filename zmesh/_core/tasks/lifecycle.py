@@ -54,7 +54,14 @@ from zmesh._wire.messages import (
     ReturnValue,
     unpack_result,
 )
-from zmesh._wire.messages.nodes import IT_LEFT, KILL_CANCELLED, KILL_GROUP_REMOVED, KILL_OOM, KILL_TIMEOUT
+from zmesh._wire.messages.nodes import (
+    IT_LEFT,
+    KILL_CANCELLED,
+    KILL_GROUP_REMOVED,
+    KILL_JOB_ENDED,
+    KILL_OOM,
+    KILL_TIMEOUT,
+)
 
 # A task fails if its inputs are lost this many times before it can start, since the hosts are then probably faulty.
 STARVED_MAX = 16
@@ -126,6 +133,7 @@ class OwnedTasks:
         self._moves: dict[int, int] = {}  # how often each task was retried because its host left, by seq
         self.many: dict[int, Task] = {}  # unresolved tasks whose num_returns is not 1, by seq
         self.open = 0  # unresolved tasks
+        self.is_ending = False  # the job is ending, so a task that loses its worker does not run again
         self.unhandled = UnhandledErrors(effects, timers)
         self._failure_callback: FailureCallback = lambda task, error, failed_input: None
 
@@ -456,9 +464,12 @@ class OwnedTasks:
         elif reason == KILL_GROUP_REMOVED:
             text = f"{task.spec.name} was stopped because its placement group was removed"
             self.resolve(task, ERROR, ("TaskPlacementGroupRemovedError", text, {IS_UNLISTED: True}))
-        elif not task.changed_input and self._may_retry_death(task, reason):
+        elif not (task.changed_input or self.is_ending) and self._may_retry_death(task, reason):
             self._retry(task, now)
             return
+        elif reason == KILL_JOB_ENDED and type(task) is Task:
+            text = f"zmesh was shut down before the result of {task.spec.name} had arrived"
+            self.resolve(task, ERROR, ("NotRunningError", text, {IS_UNLISTED: True}))
         else:
             exit_code, signal_name, text = exit_status
             attempts = task.attempt + 1

@@ -22,6 +22,7 @@ EXPECTED = (
     "ActorPlacementGroupRemovedError",
     "ActorDiedError",
     "NodeDiedError",
+    "NotRunningError",
 )
 
 

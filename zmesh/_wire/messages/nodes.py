@@ -223,10 +223,10 @@ class WorkerDied:
     """Node to each live client that a worker has served: the worker has died.
 
     `owner`, `seq` and `attempt` identify the task that the worker was running; `seq` is 0 if there was none. `status`
-    is from waitpid. `reason` is "", "timeout", "cancel", "oom" or "group" (its placement group was removed), and
-    `detail` explains the reason. `over` means that the task had finished, but its result may not have been sent. For an
-    actor, `call` is the last call that started and `caller` is the sender of that call. `call` is 0 if no call has
-    started, or if the call made the process exit. `has_segments` asks for SegmentsInUse.
+    is from waitpid. `reason` is "", "timeout", "cancel", "oom", "group" (its placement group was removed) or "over"
+    (its job is ending), and `detail` explains the reason. `over` means that the task had finished, but its result may
+    not have been sent. For an actor, `call` is the last call that started and `caller` is the sender of that call.
+    `call` is 0 if no call has started, or if the call made the process exit. `has_segments` asks for SegmentsInUse.
     """
 
     worker: PeerID
