@@ -740,12 +740,14 @@ def test_generator_pauses_until_its_reader_catches_up(worker: Worker) -> None:
     assert worker.core.thief.running.may_yield()
 
 
-def test_worker_that_reaches_max_calls_exits_after_sending_its_results(worker: Worker) -> None:
+def test_worker_that_reaches_max_calls_exits_once_its_results_have_arrived(worker: Worker) -> None:
     worker.work(3, options={"max_calls": 2})
     worker.run()
     worker.run()
-    assert worker.core.effects[-1] == Exit()
-    assert [type(message) for message in worker.take_sent()] == [m.Done, m.GiveBack, m.Blocked]
+    assert Exit() not in worker.core.effects
+    assert [type(message) for message in worker.take_sent()] == [m.Done, m.GiveBack, m.Blocked, m.Unsteal]
+    worker.receive(D, m.Unstolen(0))
+    assert worker.did(Exit) == [Exit()]
     assert worker.core.next(worker.now) is None
     worker.work(1, first=9)
     assert worker.take_sent() == [m.GiveBack([(9, 0)])]
@@ -757,6 +759,7 @@ def test_max_calls_does_not_end_a_worker_whose_children_still_run(worker: Worker
     spec = worker.core.new_spec(D, "child", CPU)
     child = worker.core.submission.submit(spec, b"", None, 1, 0.0)
     worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
+    worker.receive(D, m.Unstolen(0))
     assert worker.did(Exit) == []
     worker.core.unresolved.cancel(child, 1.0)
     worker.receive(NODE, m.Ack(99))
@@ -772,6 +775,7 @@ def test_child_actors_do_not_keep_a_dead_actors_process_alive(worker: Worker) ->
     child = worker.core.submission.new_actor(spec, b"", None, 1, name="child", ordered=True)
     worker.core.submission.start_actor(child, 0.0)
     worker.core.finished(m.END, 1, [], 0, 1.0)
+    worker.receive(D, m.Unstolen(0))
     assert worker.did(Exit) == [Exit()]
     assert child.refs == 1
 
@@ -831,6 +835,7 @@ def test_dead_actor_refuses_submissions_and_exits_once_its_references_are_droppe
         worker.core.call_finished(call, status, value, inside, 1, 0.0)
     worker.core.check()
     worker.core.finished(m.END, 1, [], 0, 1.0)
+    worker.receive(D, m.Unstolen(0))
     assert worker.did(Exit) == []
     worker.core.references.drop(shared)
     assert worker.core.next(1.0) is None

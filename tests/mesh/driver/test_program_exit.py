@@ -301,3 +301,25 @@ zmesh.get(exits_slowly.remote())
 """,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "last\n", "")
+
+
+@pytest.mark.slow
+def test_a_worker_does_not_exit_with_results_that_a_suspended_program_lacks(tmp_path: pathlib.Path) -> None:
+    """The items do not fit into the socket's buffer."""
+    done = run_program(
+        tmp_path,
+        """
+import signal, subprocess
+program = os.getpid()
+waker = subprocess.Popen(f"until [ -e stopped ]; do sleep 0.1; done; sleep 3; kill -CONT {program}", shell=True)
+@zmesh.remote(max_calls=1, max_retries=0)
+def items():
+    os.kill(program, signal.SIGSTOP)
+    open("stopped", "w").close()
+    for _ in range(100):
+        yield bytes(20_000)
+print(len(zmesh.get(list(items.remote()))))
+waker.wait()
+""",
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "100\n", "")

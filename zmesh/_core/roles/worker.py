@@ -65,8 +65,14 @@ class WorkerCore(ClientCore):
         self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
         # Used instead of `_current` in a concurrent actor. Returns the actor call that the current thread is running.
         self._current_here: Callable[[], TaskID | None] | None = None
+        self._unconfirmed: dict[PeerID, None] = {}  # see WorkerExit
         self.thief = Attachment(
-            self.node, effects, keeps=self._keeps, watched=lambda: self.borrowed.watched, pulls=self.pulls
+            self.node,
+            effects,
+            keeps=self._keeps,
+            watched=lambda: self.borrowed.watched,
+            pulls=self.pulls,
+            unconfirmed=self._unconfirmed,
         )
         self.server = ActorServer(self.node, effects, keeps=self._keeps, pulls=self.pulls)
         self.last_state = LastState(self.server, effects)
@@ -77,6 +83,8 @@ class WorkerCore(ClientCore):
         self.shutdown = WorkerExit(
             self.node,
             effects,
+            timers,
+            unconfirmed=self._unconfirmed,
             thief=self.thief,
             server=self.server,
             tasks=self.tasks,
@@ -100,6 +108,8 @@ class WorkerCore(ClientCore):
         also tells the client which workers have printed output, so that the client can show that output before it
         returns the results to user code.
         """
+        if not (self.thief.victim_dead and victim == self.thief.victim):
+            self._unconfirmed[victim] = None
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
             if wrote:
@@ -193,6 +203,7 @@ class WorkerCore(ClientCore):
         self._record(running, INLINE, None, now)
         self.blocking.end()
         self.server.open(limits)
+        self._unconfirmed.clear()  # an actor is not told if the owners of its earlier tasks die
         self.thief.item(INLINE, ready, [], now)
         self.thief.release_creation_resources(lent)
 
@@ -248,11 +259,13 @@ class WorkerCore(ClientCore):
     def _attach(self, peer: PeerID, message: Attach, now: float) -> None:
         del peer, now
         self._attached(message)
+        self.shutdown.has_gpus |= bool(message.gpus)
         self.thief.attach(message)
 
     def _detach(self, peer: PeerID, message: Detach, now: float) -> None:
         del peer
         if message.dead:
+            self.shutdown.forget(message.victim)
             self.nested.victim_died(message.victim)
             self.borrowed.count_from_dead(message.victim, of_task=message.victim == self.thief.victim)
         self.thief.detach(message, now)
@@ -279,7 +292,9 @@ class WorkerCore(ClientCore):
     def _caller_gone(self, peer: PeerID, message: CallerGone, now: float) -> None:
         del peer, now
         self.server.caller_gone(message.peer)
+        self.shutdown.forget(message.peer)
         if message.peer == self.thief.victim:
+            self.thief.victim_dead = True
             self.server.retire()  # the actor's owner has exited, but this process is still running
         self.nested.victim_died(message.peer)
         self.dead_callers.add(message.peer)

@@ -1,4 +1,8 @@
-"""Shuts a worker down. The worker stops taking tasks, and exits once its own tasks and objects are no longer needed."""
+"""Shuts a worker down. The worker stops taking tasks, and exits once its own tasks and objects are no longer needed.
+
+It also waits until its results have been received. Unsent messages end with the process, and the node's notice of the
+exit takes another route than the results, so it could overtake them. A finished task would then fail, or run again.
+"""
 
 from typing import ClassVar
 
@@ -10,23 +14,33 @@ from zmesh._core.records import Handles
 from zmesh._core.roles.unresolved import Unresolved
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.thief import CLOSING, FREE, Attachment
+from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
-from zmesh._wire.messages import Stop, WorkerFree
+from zmesh._wire.messages import Stop, Unsteal, Unstolen, WorkerFree
+
+# Only its exit frees a worker's GPUs, so it waits no longer than this for a suspended or offline program.
+GPU_WAIT_S = 10.0
 
 
 class WorkerExit:
     """The shutdown state of one worker.
 
+    Args:
+        unconfirmed: The live processes that have been sent results, and are not known to have received them.
+
     Attributes:
         begun: Whether the shutdown has begun, so that the worker takes no further tasks.
         job_ended: Whether the worker's job has ended.
+        has_gpus: Whether the worker has been given GPUs.
     """
 
     def __init__(
         self,
         node: PeerID,
         effects: list[Effect],
+        timers: Timers,
         *,
+        unconfirmed: dict[PeerID, None],
         thief: Attachment,
         server: ActorServer,
         tasks: OwnedTasks,
@@ -36,6 +50,8 @@ class WorkerExit:
     ) -> None:
         self._node = node
         self._effects = effects
+        self._timers = timers
+        self._unconfirmed = unconfirmed
         self._thief = thief
         self._server = server
         self._tasks = tasks
@@ -44,23 +60,60 @@ class WorkerExit:
         self._unresolved = unresolved
         self.begun = False
         self.job_ended = False
+        self.has_gpus = False
+        self._awaited: dict[PeerID, None] = {}  # those that have been asked to confirm the results
         self._exit_requested = False  # the Exit effect has been emitted
 
     def begin(self, now: float) -> None:
         """Stop taking tasks, and exit as soon as possible."""
-        self.begun = True
+        self._ask_for_receipts(now)
         self.poll(now)
 
+    def _ask_for_receipts(self, now: float) -> None:
+        if self.begun:
+            return
+        self.begun = True
+        self._thief.flush()
+        self._awaited = dict(self._unconfirmed)
+        self._skip_ended()
+        self._effects += [Send(peer, Unsteal(0)) for peer in self._awaited]
+        if self._awaited and self.has_gpus:
+            self._timers.set(now + GPU_WAIT_S, self._give_up)
+
+    def _skip_ended(self) -> None:
+        """Once the job has ended, do not wait for its driver or for an actor's owner. They need no results."""
+        if self.job_ended:
+            self.forget(self._thief.job)
+            if self._server.groups:
+                self.forget(self._thief.victim)
+
+    def _give_up(self, now: float) -> None:
+        self._awaited.clear()
+        self.poll(now)
+
+    def forget(self, peer: PeerID) -> None:
+        """Do not wait for a process, because it has confirmed the results or is dead."""
+        self._unconfirmed.pop(peer, None)
+        self._awaited.pop(peer, None)
+
+    def _unstolen(self, peer: PeerID, message: Unstolen, now: float) -> None:
+        del now
+        if message.epoch:
+            self._thief.unstolen(peer, message)
+        else:
+            self.forget(peer)
+
     def poll(self, now: float) -> None:
-        """Exit if shutdown has begun and the tasks and objects that this worker owns are no longer needed."""
+        """Exit if shutdown has begun, the results have arrived, and this worker's tasks and objects are not needed."""
         if not self.begun:
             return
+        self._skip_ended()
         if self.job_ended:
             self._unresolved.retire_actors(now)
         elif self._server.groups:
             # This worker's actor has exited, so the handles left in its variables should not keep other actors alive.
             self._actors.dismiss(now)
-        if not (self._exit_requested or self._tasks.open) and (self.job_ended or self._nested.idle):
+        if not (self._exit_requested or self._awaited or self._tasks.open) and (self.job_ended or self._nested.idle):
             self._exit_requested = True
             self._effects.append(Exit())
 
@@ -83,7 +136,7 @@ class WorkerExit:
         again, self.job_ended = self.job_ended, True
         if running is None or "actor" not in running.spec.options:
             self._server.retire()
-            self.begun = True
+            self._ask_for_receipts(now)
             if running is not None:
                 self._effects.append(Interrupt(running.victim, running.seq, running.attempt))
             self._unresolved.drop_tasks(now)
@@ -93,4 +146,4 @@ class WorkerExit:
         # Otherwise the actor's owner is a local worker that is also exiting. The owner will send its last calls and
         # then stop the actor. If the owner dies first, the node sends Stop again.
 
-    handles: ClassVar[Handles] = {Stop: stop}
+    handles: ClassVar[Handles] = {Stop: stop, Unstolen: _unstolen}

@@ -77,6 +77,7 @@ class Attachment:
         keeps: Returns the keys of an owner's arguments that this worker still uses. The keys are sent in Done.kept.
         pulls: Manages local copies of remote objects.
         watched: Returns the task owners to which the link must stay open.
+        unconfirmed: See WorkerExit. An owner is removed once the worker cannot become free before it has all results.
     """
 
     def __init__(
@@ -87,10 +88,12 @@ class Attachment:
         keeps: Callable[[PeerID], list[Key]],
         watched: Callable[[], list[PeerID]],
         pulls: Pulls,
+        unconfirmed: dict[PeerID, None],
     ) -> None:
         self._node = node
         self._effects = effects
         self._watched = watched
+        self._unconfirmed = unconfirmed
         self.state = FREE
         self.victim: PeerID = b""
         self.epoch = 0
@@ -145,6 +148,7 @@ class Attachment:
         self._effects.append(Connect(victim))
 
     def _unlink(self, victim: PeerID) -> None:
+        self._unconfirmed.pop(victim, None)  # it can no longer be asked
         if self._links.pop(victim, False):
             self._effects.append(Disconnect(victim))
 
@@ -155,6 +159,7 @@ class Attachment:
         if self.state is FREE or message.epoch != self.epoch:
             return  # the node sent this Detach before it learned that this worker had already detached
         if message.returned:
+            self._unconfirmed.pop(self.victim, None)
             self._become_free()
         elif message.dead:
             self.arguments.forget(self.victim, self._queue)
@@ -170,6 +175,7 @@ class Attachment:
             self._keep_first_until = now + RUN_FIRST_S if message.run_first else -inf
             self._give_back_closing(now)
             self.flush()
+            self._unconfirmed.pop(self.victim, None)
             self._effects.append(Send(self.victim, Unsteal(self.epoch)))
         self._leave()
 
@@ -451,5 +457,4 @@ class Attachment:
 
     handles: ClassVar[Handles] = {
         Work: lambda self, peer, message, now: self.work(peer, message, now),
-        Unstolen: lambda self, peer, message, now: self.unstolen(peer, message),
     }

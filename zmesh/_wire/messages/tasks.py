@@ -171,7 +171,8 @@ class Unsteal:
 
     The reply, Unstolen, follows any work that was already sent.
 
-    A node sends epoch 0 to find out whether a client responds.
+    Epoch 0 only asks for the reply. A node sends it to find out whether a client responds, and an exiting worker to
+    learn that its results have arrived.
     """
 
     epoch: int
