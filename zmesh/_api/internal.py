@@ -187,6 +187,12 @@ class ActorLoop(Protocol):
     def give(self, ref: ObjectRef[Any], future: "asyncio.Future[Any]") -> None:
         """Complete the future with the value or error of the ref."""
 
+    async def settle_calls(self) -> None:
+        """Wait until all callers but the owner have the results of their running calls, and of all earlier ones.
+
+        The actor must reject their further calls. However it then ends, they get no error with `may_have_run`.
+        """
+
 
 def actor_loop() -> ActorLoop | None:
     """Return the event loop of this process if it is an async actor, or None."""

@@ -257,7 +257,8 @@ class DeploymentOptions:
         autoscaling_config: An AutoscalingConfig, or a dict of its attributes.
         health_check_period_s: Seconds between calls of the deployment's `check_health` method.
         health_check_timeout_s: Seconds that one health check may take.
-        graceful_shutdown_timeout_s: Seconds that a stopping replica has to finish its requests.
+        graceful_shutdown_timeout_s: Seconds that a stopping replica has to finish its requests, and to deliver the
+            responses to their callers.
         graceful_shutdown_wait_loop_s: Minimum seconds that a stopping replica stays alive, so that it can redirect
             calls that were already on their way to other replicas.
         max_constructor_retry_count: Number of attempts at a failing constructor before `serve.run` raises its error.

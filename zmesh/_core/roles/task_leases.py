@@ -19,6 +19,7 @@ from zmesh._core.timers import Timers
 from zmesh._wire.errors import own_error
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, home_of
 from zmesh._wire.messages import (
+    CALLS_SETTLED,
     END,
     ERROR,
     FAILED,
@@ -45,6 +46,7 @@ from zmesh._wire.messages import (
     WorkerDied,
     unpack_result,
 )
+from zmesh._wire.messages.actors import CallsPaused
 from zmesh._wire.messages.store import SegmentsInUse
 
 LISTED_MAX = 100_000  # the most segments in SegmentsInUse. With more, the message is not sent, and none is freed
@@ -288,6 +290,8 @@ class TaskLeases:
         self._effects.append(Disconnect(message.worker))
         thief = self._victim.thieves.get(message.worker)
         if thief is None:
+            if message.call == CALLS_SETTLED:  # take the unanswered calls back, as calls that have not started
+                ActorCalls.handles[CallsPaused](self._actors, message.worker, CallsPaused([]), now)
             self._actors.lost(message.worker)
             return
         charged = thief.leased.get(message.seq) if message.owner == self._references.me else None

@@ -4,6 +4,7 @@ It also waits until its results have been received. Unsent messages end with the
 exit takes another route than the results, so it could overtake them. A finished task would then fail, or run again.
 """
 
+from collections import Counter
 from typing import ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
@@ -32,6 +33,7 @@ class WorkerExit:
         begun: Whether the shutdown has begun, so that the worker takes no further tasks.
         job_ended: Whether the worker's job has ended.
         has_gpus: Whether the worker has been given GPUs.
+        awaited: The number of outstanding receipts of each process.
     """
 
     def __init__(
@@ -61,24 +63,30 @@ class WorkerExit:
         self.begun = False
         self.job_ended = False
         self.has_gpus = False
-        self._awaited: dict[PeerID, None] = {}  # those that have been asked to confirm the results
+        self.awaited: Counter[PeerID] = Counter()
         self._exit_requested = False  # the Exit effect has been emitted
 
     def begin(self, now: float) -> None:
         """Stop taking tasks, and exit as soon as possible."""
-        self._ask_for_receipts(now)
+        self._close(now)
         self.poll(now)
 
-    def _ask_for_receipts(self, now: float) -> None:
+    def _close(self, now: float) -> None:
         if self.begun:
             return
         self.begun = True
-        self._thief.flush()
-        self._awaited = dict(self._unconfirmed)
-        self._skip_ended()
-        self._effects += [Send(peer, Unsteal(0)) for peer in self._awaited]
-        if self._awaited and self.has_gpus:
+        self.ask_for_receipts()
+        if self.awaited and self.has_gpus:
             self._timers.set(now + GPU_WAIT_S, self._give_up)
+
+    def ask_for_receipts(self) -> None:
+        """Send the buffered results, and ask each process that may lack a result to reply."""
+        self._thief.flush()
+        self._server.flush()
+        self._skip_ended()
+        self._effects += [Send(peer, Unsteal(0)) for peer in self._unconfirmed]
+        self.awaited.update(self._unconfirmed.keys())
+        self._unconfirmed.clear()
 
     def _skip_ended(self) -> None:
         """Once the job has ended, do not wait for its driver or for an actor's owner. They need no results."""
@@ -88,20 +96,20 @@ class WorkerExit:
                 self.forget(self._thief.victim)
 
     def _give_up(self, now: float) -> None:
-        self._awaited.clear()
+        self.awaited.clear()
         self.poll(now)
 
     def forget(self, peer: PeerID) -> None:
-        """Do not wait for a process, because it has confirmed the results or is dead."""
+        """Do not wait for a process, because it is dead or needs no results."""
         self._unconfirmed.pop(peer, None)
-        self._awaited.pop(peer, None)
+        self.awaited.pop(peer, None)
 
     def _unstolen(self, peer: PeerID, message: Unstolen, now: float) -> None:
         del now
         if message.epoch:
             self._thief.unstolen(peer, message)
         else:
-            self.forget(peer)
+            self.awaited -= Counter([peer])
 
     def poll(self, now: float) -> None:
         """Exit if shutdown has begun, the results have arrived, and this worker's tasks and objects are not needed."""
@@ -113,7 +121,7 @@ class WorkerExit:
         elif self._server.groups:
             # This worker's actor has exited, so the handles left in its variables should not keep other actors alive.
             self._actors.dismiss(now)
-        if not (self._exit_requested or self._awaited or self._tasks.open) and (self.job_ended or self._nested.idle):
+        if not (self._exit_requested or self.awaited or self._tasks.open) and (self.job_ended or self._nested.idle):
             self._exit_requested = True
             self._effects.append(Exit())
 
@@ -136,7 +144,7 @@ class WorkerExit:
         again, self.job_ended = self.job_ended, True
         if running is None or "actor" not in running.spec.options:
             self._server.retire()
-            self._ask_for_receipts(now)
+            self._close(now)
             if running is not None:
                 self._effects.append(Interrupt(running.victim, running.seq, running.attempt))
             self._unresolved.drop_tasks(now)

@@ -39,7 +39,7 @@ from zmesh._runtime.worker.interface import (
     current_call,
     stream_ended,
 )
-from zmesh._wire.messages import CANCELLED, STORED
+from zmesh._wire.messages import CALLS_SETTLED, CANCELLED, STORED
 from zmesh.exceptions import MeshError
 
 # A loop iteration is reported if it uses more CPU time than this, because such an iteration delays other calls.
@@ -47,6 +47,7 @@ SLOW_ITERATION_S = 0.3
 CPU_SAMPLE_INTERVAL_S = 0.1  # how often the thread's CPU time is sampled, to detect slow iterations
 BUSY_POLL_INTERVAL_S = 0.0001  # how often the loop polls its descriptors while it has callbacks to run
 BACKPRESSURE_POLL_INTERVAL_S = 0.001  # how often a paused generator checks whether its consumer has caught up
+SETTLE_POLL_INTERVAL_S = 0.005
 BLOCKED_CHECK_S = 0.1  # how often a `get` that blocks the event loop checks whether other calls have arrived
 
 
@@ -311,6 +312,21 @@ class ActorLoop:
         future = self._loop.create_future()
         self.give(ref, future)
         return future
+
+    async def settle_calls(self) -> None:
+        """See `internal.ActorLoop.settle_calls`."""
+        core, reactor = self._worker.core, self._worker.reactor
+        with reactor.lock:
+            running = [(caller, seq) for caller, seq in core.server.running if caller != core.thief.victim]
+        while any(call in core.server.running for call in running):
+            await asyncio.sleep(SETTLE_POLL_INTERVAL_S)
+        with reactor.turn():
+            core.shutdown.ask_for_receipts()
+        while core.shutdown.awaited:
+            await asyncio.sleep(SETTLE_POLL_INTERVAL_S)
+        with reactor.lock:
+            self._worker.begin_call(core.me, CALLS_SETTLED)
+            self._worker.begin_call = lambda caller, seq: None  # later calls must not overwrite that record
 
     def give(self, ref: ObjectRef[Any], future: "asyncio.Future[Any]") -> None:
         """Complete `future` with a ref's value or error once the ref is ready. The future must belong to this loop."""

@@ -18,6 +18,9 @@ IT_LEFT = "it left"  # the reason that is reported for a member that shut down g
 KILL_TIMEOUT, KILL_CANCELLED, KILL_OOM = "timeout", "cancel", "oom"
 KILL_GROUP_REMOVED, KILL_JOB_ENDED = "group", "over"
 
+# As WorkerDied.call: the actor's callers have all its results, and the calls without one have had no effect.
+CALLS_SETTLED = 1 << 62
+
 
 @message(0)
 class Hello:
@@ -226,7 +229,8 @@ class WorkerDied:
     is from waitpid. `reason` is "", "timeout", "cancel", "oom", "group" (its placement group was removed) or "over"
     (its job is ending), and `detail` explains the reason. `over` means that the task had finished, but its result may
     not have been sent. For an actor, `call` is the last call that started and `caller` is the sender of that call.
-    `call` is 0 if no call has started, or if the call made the process exit. `has_segments` asks for SegmentsInUse.
+    `call` is 0 if no call has started, or if the call made the process exit; see also CALLS_SETTLED. `has_segments`
+    asks for SegmentsInUse.
     """
 
     worker: PeerID

@@ -296,12 +296,12 @@ class Replica:
 
     @own_work
     async def retire(self, timeout_s: float, stay_s: float, sockets: Sequence[str]) -> None:
-        """Stop accepting requests, finish the ongoing ones, and exit.
+        """Stop accepting requests, finish the ongoing ones, and exit once their callers have the responses.
 
         Args:
             timeout_s: The time limit for all of this.
-            stay_s: Keep rejecting calls for at least this long. A rejected call is always retried, whereas a call that
-                fails because the actor has exited may have run, and cannot be.
+            stay_s: Keep rejecting calls for at least this long. Callers then retry at once, and need not wait for
+                the news that the actor has exited.
             sockets: The sockets of the replicas that take over the connections.
         """
         self._retiring = True
@@ -312,8 +312,11 @@ class Replica:
             await self._http_server.stop(timeout_s, sockets)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(started_at + timeout_s):
-                while self._limiter.ongoing or asyncio.get_running_loop().time() < started_at + stay_s:
+                while self._limiter.ongoing:
                     await asyncio.sleep(0.01)
+                if (loop := internal.actor_loop()) is not None:
+                    await loop.settle_calls()  # the controller kills this process as soon as this call ends
+                await asyncio.sleep(started_at + stay_s - asyncio.get_running_loop().time())
         await self._send_lifespan_event("shutdown")
         if self._servable is not None and hasattr(type(self._servable.object), "__del__"):
             try:
