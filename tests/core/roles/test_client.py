@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker, describe, died
-from zmesh._core.effects import Connect, Disconnect, Exit, Interrupt, Recycle, Resolved, Show, Warn
+from zmesh._core.effects import Connect, Disconnect, Exit, Interrupt, Recycle, Resolved, Show, UnhandledError, Warn
 from zmesh._core.records import IS_UNLISTED, LEASED, NOT_STARTED, Entry, Inputs, Task
 from zmesh._core.roles.blocking import CALL_WAIT_S
 from zmesh._core.roles.task_leases import DRAIN_S
@@ -55,6 +55,24 @@ def test_late_success_of_an_earlier_attempt_is_ignored_while_the_retry_runs(driv
     assert task.state == LEASED
     driver.done(task, peer=W2)
     assert task.value == b"r"
+
+
+@pytest.mark.parametrize("retries", [0, 3])
+@pytest.mark.parametrize("state", ["running", "finished", "not in the black box"])
+def test_task_that_the_end_of_its_job_stops_is_neither_reported_nor_run_again(
+    driver: Driver, retries: int, state: str
+) -> None:
+    """A task with a callback is not cancelled at exit. A generator has one when its reader has gone."""
+    task = driver.submit(driver.core.new_spec(D, "f", CPU, max_retries=retries))
+    task.waiter = object()
+    driver.steal()
+    driver.core.unresolved.drop_tasks(driver.now)
+    boxed = None if state == "not in the black box" else task
+    driver.receive(NODE, died(W, boxed, status=0, reason=m.KILL_JOB_ENDED, over=state == "finished"))
+    driver.pass_time(DRAIN_S)
+    assert (task.status, task.value[0]) == (m.ERROR, "NotRunningError")
+    driver.core.tasks.unhandled.report_all()
+    assert driver.did(UnhandledError) == []
 
 
 def test_segment_of_a_result_for_an_unknown_task_is_freed(driver: Driver) -> None:
@@ -722,12 +740,14 @@ def test_generator_pauses_until_its_reader_catches_up(worker: Worker) -> None:
     assert worker.core.thief.running.may_yield()
 
 
-def test_worker_that_reaches_max_calls_exits_after_sending_its_results(worker: Worker) -> None:
+def test_worker_that_reaches_max_calls_exits_once_its_results_have_arrived(worker: Worker) -> None:
     worker.work(3, options={"max_calls": 2})
     worker.run()
     worker.run()
-    assert worker.core.effects[-1] == Exit()
-    assert [type(message) for message in worker.take_sent()] == [m.Done, m.GiveBack, m.Blocked]
+    assert Exit() not in worker.core.effects
+    assert [type(message) for message in worker.take_sent()] == [m.Done, m.GiveBack, m.Blocked, m.Unsteal]
+    worker.receive(D, m.Unstolen(0))
+    assert worker.did(Exit) == [Exit()]
     assert worker.core.next(worker.now) is None
     worker.work(1, first=9)
     assert worker.take_sent() == [m.GiveBack([(9, 0)])]
@@ -739,6 +759,7 @@ def test_max_calls_does_not_end_a_worker_whose_children_still_run(worker: Worker
     spec = worker.core.new_spec(D, "child", CPU)
     child = worker.core.submission.submit(spec, b"", None, 1, 0.0)
     worker.core.finished(m.INLINE, b"r", [], 1, 1.0)
+    worker.receive(D, m.Unstolen(0))
     assert worker.did(Exit) == []
     worker.core.unresolved.cancel(child, 1.0)
     worker.receive(NODE, m.Ack(99))
@@ -754,6 +775,7 @@ def test_child_actors_do_not_keep_a_dead_actors_process_alive(worker: Worker) ->
     child = worker.core.submission.new_actor(spec, b"", None, 1, name="child", ordered=True)
     worker.core.submission.start_actor(child, 0.0)
     worker.core.finished(m.END, 1, [], 0, 1.0)
+    worker.receive(D, m.Unstolen(0))
     assert worker.did(Exit) == [Exit()]
     assert child.refs == 1
 
@@ -813,6 +835,7 @@ def test_dead_actor_refuses_submissions_and_exits_once_its_references_are_droppe
         worker.core.call_finished(call, status, value, inside, 1, 0.0)
     worker.core.check()
     worker.core.finished(m.END, 1, [], 0, 1.0)
+    worker.receive(D, m.Unstolen(0))
     assert worker.did(Exit) == []
     worker.core.references.drop(shared)
     assert worker.core.next(1.0) is None

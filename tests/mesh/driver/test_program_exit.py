@@ -282,3 +282,44 @@ def test_unfinished_tasks_are_reported_at_exit(tmp_path: pathlib.Path) -> None:
     assert run_program(tmp_path, f"{code}refs = [sleep.remote(60)]").stderr == ""
     broken = run_program(tmp_path, f"{code}sleep.remote(60)\nraise ValueError")
     assert "dropped" not in broken.stderr
+
+
+def test_a_generator_that_the_exit_stops_is_not_reported_as_failed(tmp_path: pathlib.Path) -> None:
+    """The program has read all the items that it wants, and lives on until another worker has exited."""
+    done = run_program(
+        tmp_path,
+        """
+@zmesh.remote(max_retries=0, num_cpus=0.1)
+def items():
+    yield "last"
+    time.sleep(1000)
+@zmesh.remote(num_cpus=0.1)
+def exits_slowly():
+    atexit.register(time.sleep, 1)
+print(zmesh.get(next(items.remote())))
+zmesh.get(exits_slowly.remote())
+""",
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "last\n", "")
+
+
+@pytest.mark.slow
+def test_a_worker_does_not_exit_with_results_that_a_suspended_program_lacks(tmp_path: pathlib.Path) -> None:
+    """The items do not fit into the socket's buffer."""
+    done = run_program(
+        tmp_path,
+        """
+import signal, subprocess
+program = os.getpid()
+waker = subprocess.Popen(f"until [ -e stopped ]; do sleep 0.1; done; sleep 3; kill -CONT {program}", shell=True)
+@zmesh.remote(max_calls=1, max_retries=0)
+def items():
+    os.kill(program, signal.SIGSTOP)
+    open("stopped", "w").close()
+    for _ in range(100):
+        yield bytes(20_000)
+print(len(zmesh.get(list(items.remote()))))
+waker.wait()
+""",
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "100\n", "")
