@@ -78,6 +78,41 @@ def test_memo_results_of_the_last_release_are_carried_over_within_one_environmen
     assert len(contents(tmp_path / "memo")) == len(files) + 6  # those that reach `parsed`; the others keep their keys
 
 
+MOVED = """
+import zmesh
+
+@zmesh.remote(memo="memo")
+def parse(text):
+    try:
+        len(text)
+        {inside}
+    except ValueError:
+        print(end="")
+    {outside}
+
+try:
+    print(zmesh.get(parse.remote("x")))
+except ValueError:
+    print("raised")
+"""
+
+
+def test_a_migration_that_cannot_help_is_refused_and_a_result_is_carried_over_only_once(tmp_path):
+    release = extract_release(LAST_RELEASE, tmp_path / "release")
+    old = "env", f"PYTHONPATH={release}", sys.executable
+    arguments = sys.executable, "memo", "--old-zmesh", "release", "main.py"
+    (tmp_path / "main.py").write_text(MOVED.format(inside="int(text)", outside=""))
+    assert "in the new environment" in run(tmp_path, *old, MIGRATION, *arguments, status=2).stderr
+    assert "--old-zmesh" in migrate(tmp_path, sys.executable, "memo", "main.py", status=1)
+    assert not (tmp_path / "memo").exists()
+    assert "has found no cached result" in migrate(tmp_path, *arguments, status=1)
+    assert "carried over 1 of 1" in migrate(tmp_path, *arguments)
+    (tmp_path / "main.py").write_text(MOVED.format(inside="", outside="else:\n        int(text)"))
+    assert run(tmp_path, *old, "main.py").stdout == "None\n", "the old key misses this edit"
+    migrate(tmp_path, *arguments, status=1)
+    assert run(tmp_path, sys.executable, "main.py").stdout == "raised\n"
+
+
 STALE = """
 import sys, uuid, zmesh
 
@@ -140,8 +175,8 @@ def test_a_program_may_load_a_stored_function_and_nested_results_are_reported(ol
     assert f"4 results in {tmp_path.resolve()}/memo/__main__.inner: " in report
     assert "carried over 1 of 5" in report
     shutil.rmtree(tmp_path / "memo/__main__.outer")
-    assert "carried over 5 of 5" in migrate(tmp_path, old_python, "memo", "main.py", "2")
-    assert "carried over 3 of 3" in migrate(tmp_path, old_python, "memo", "main.py", "1")
+    assert "carried over 4 of 4" in migrate(tmp_path, old_python, "memo", "main.py", "2")
+    assert "carried over 2 of 2" in migrate(tmp_path, old_python, "memo", "main.py", "1")
     assert "carried over 1 of 1" in migrate(tmp_path, old_python, "files", "store")
     assert run(tmp_path, sys.executable, "main.py", "2").stdout == "10\n"
     assert not (tmp_path / "computed").exists()

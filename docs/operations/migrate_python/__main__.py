@@ -17,9 +17,10 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from zmesh_bytecode import NotMigratedError
+from zmesh_bytecode import PYTHON, NotMigratedError
 from zmesh_pickles import Migration
 
+import zmesh
 from zmesh import stored
 from zmesh._memo.folder import Folder
 
@@ -27,15 +28,22 @@ ORIGINALS = "zmesh-originals-"
 SQLITE = b"SQLite format 3\0"
 PREPROCESSOR = base64.b64encode(stored.HEADER[:9])  # how the text of `Preprocessor.serialize` begins
 LEDGER = Path("zmesh-migrated.txt")  # the results that have been carried over, and their copies
+VERSIONS = f"zmesh {zmesh.__version__} and Python {PYTHON}"
+PRINT_VERSIONS = "import sys, zmesh; print('zmesh %s and Python %d.%d' % (zmesh.__version__, *sys.version_info[:2]))"
+CARRIED = f"for {VERSIONS}: "  # begins a line of the ledger whose result must not be copied to yet another key
 RESULT = re.compile(r"([^/]+)/[0-9a-f]{2}/[0-9a-f]+")
 UNUSED = (
-    "the program has not asked for them. If a cached function calls this one, remove the results of that function "
-    "and repeat the command. If other programs or arguments need them, repeat it with those"
+    "the program has not asked for them. If other programs or arguments need them, repeat the command with those. "
+    "If a cached function calls this one, move the caller's folder aside and repeat it, which computes the caller again"
+)
+UNMATCHED = (
+    "the second run has made no call with the same code and values. They differ between the runs, or the old key has "
+    "missed a module or an object that cannot be pickled"
 )
 
 
 class RunError(Exception):
-    """The program has failed, or has used no `memo=`."""
+    """There is nothing to migrate, or the program has failed."""
 
 
 def migrate_memo(old_python: str, old_zmesh: str, program: list[str], sources: list[str]) -> Iterator[tuple[str, str]]:
@@ -47,9 +55,13 @@ def migrate_memo(old_python: str, old_zmesh: str, program: list[str], sources: l
     Raises:
         RunError: After the results, if there are any.
     """
+    _check_old_side(old_python, old_zmesh)
     here = Path(__file__).resolve().parent
+    ledger = set(LEDGER.read_text().splitlines() if LEDGER.exists() else ())
     with tempfile.TemporaryDirectory(prefix="zmesh-migration-") as directory:
         records = Path(directory)
+        carried = [line.removeprefix(CARRIED) for line in ledger if line.startswith(CARRIED)]
+        (records / "carried").write_text(json.dumps(carried))
 
         def run(python: str, earlier: str) -> int:
             folders = [str(here / "site"), str(here), "" if earlier else old_zmesh, os.environ.get("PYTHONPATH")]
@@ -59,28 +71,41 @@ def migrate_memo(old_python: str, old_zmesh: str, program: list[str], sources: l
 
         if run(old_python, "") or not any(records.glob("*.old")):  # the second run would compute the results
             raise RunError(f"{program[0]}: it must succeed, and call a function with memo=, under {old_python}")
+        if all(json.loads(record.read_text())[3] for record in records.glob("*.old")):
+            raise RunError(f"{program[0]} has found no cached result in {os.getcwd()} under {old_python}")
         status = run(sys.executable, old_python)
-        yield from _memo_outcomes(records)
+        yield from _memo_outcomes(records, ledger)
         if status:
             raise RunError(f"{program[0]} has exited with {status} under {sys.executable}")
 
 
-def _memo_outcomes(records: Path) -> Iterator[tuple[str, str]]:
-    """Yield the results that the first run has used, and then the others that no migration has dealt with."""
-    settled = set(LEDGER.read_text().splitlines() if LEDGER.exists() else ())
+def _check_old_side(old_python: str, old_zmesh: str) -> None:
+    variables = os.environ | {"PYTHONPATH": old_zmesh} if old_zmesh else None
+    done = subprocess.run([old_python, "-Pc", PRINT_VERSIONS], env=variables, capture_output=True, text=True)
+    if done.stdout.strip() == VERSIONS:
+        raise RunError(
+            f"both runs would have {VERSIONS}. Name the old environment's Python, or a copy of the old zmesh with "
+            "--old-zmesh, directly after `memo`"
+        )
+
+
+def _memo_outcomes(records: Path, settled: set[str]) -> Iterator[tuple[str, str]]:
+    """Yield the results that the first run has found, and then the others that no migration has dealt with."""
     settled.update(json.loads(record.read_text())[0] for record in records.glob("*.new"))
     used, folders = set(), set()
     for record in sorted(records.glob("*.old")):
-        name, _, folder, _ = json.loads(record.read_text())
+        name, _, folder, was_computed = json.loads(record.read_text())
         used.add(name)
         folders.add(folder)
-        if record.with_suffix(".problem").exists():
+        if was_computed:
+            settled.add(name)
+        elif record.with_suffix(".problem").exists():
             yield name, json.loads(record.with_suffix(".problem").read_text())
         elif record.with_suffix(".new").exists():
-            settled.add(name)
+            settled.update([name, CARRIED + name])
             yield name, ""
         else:
-            yield name, "the second run has made no call with the same code and values"
+            yield name, UNMATCHED
     LEDGER.write_text("".join(f"{name}\n" for name in sorted(settled)))
     for folder in map(Folder, sorted(folders)):
         for file in sorted(file.name for file in folder.files()):
@@ -182,6 +207,8 @@ def main() -> None:
     for command in memo, files:
         command.add_argument("--source", action="append", default=[], metavar="FILE", help="another source file")
     options = parser.parse_args()
+    if zmesh.__version__ == "0.5.0":
+        parser.error(f"{sys.executable} has {VERSIONS}: run this in the new environment, after installing zmesh there")
     if (old_python := shutil.which(options.old_python)) is None:
         parser.error(f"{options.old_python} is not an executable")
     given = [options.program] if options.command == "memo" else options.paths

@@ -89,23 +89,31 @@ def _loading(memo: Any, record: pathlib.Path) -> Any:
     """Return a copy of a Memo that loads the result of the first run, if there is one, in place of computing it."""
     if not record.with_suffix(".old").exists():
         return memo
-    _, file, _, was_computed = json.loads(record.with_suffix(".old").read_text())
+    name, file, _, was_computed = json.loads(record.with_suffix(".old").read_text())
     if was_computed:  # it may have asked for other results, which this run must ask for too
         return memo
 
     @functools.wraps(memo._function)
     def load(*args: Any, **kwargs: Any) -> Any:
+        problem = "it is missing or damaged"
         try:
-            if (found := memo._folder.read(file)) is not None:
+            if name in _carried_before(record.parent):
+                problem = "it has been carried over before, and the code has changed or the copy has gone since"
+            elif (found := memo._folder.read(file)) is not None:
                 return found[0]
-            _write(record.with_suffix(".problem"), "it is missing or damaged")
         except Exception as error:  # unpickling runs the user's code
-            _write(record.with_suffix(".problem"), f"{type(error).__name__}: {error}")
+            problem = f"{type(error).__name__}: {error}"
+        _write(record.with_suffix(".problem"), problem)
         return memo._function(*args, **kwargs)
 
     loading = copy.copy(memo)
     loading._function = load
     return loading
+
+
+@functools.cache
+def _carried_before(records: pathlib.Path) -> frozenset[str]:
+    return frozenset(json.loads((records / "carried").read_text()))
 
 
 def _write(path: pathlib.Path, value: Any) -> None:
