@@ -8,6 +8,7 @@ import types
 from collections import OrderedDict
 from typing import Any
 
+import numpy as np
 import pytest
 
 pytest.importorskip("joblib")
@@ -122,6 +123,38 @@ def test_the_fields_of_a_record_count(kinds, body, values):
         assert (
             digest_of(kind, values[0], is_collected=True) == digest_of(kind, values[0]) != digest_of(kind, values[1])
         ), kind
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "class V: __version__ = X",
+        "class Meta(type):\n def method(cls): return X\nclass V(metaclass=Meta): pass",
+        "def V(): return V.rate\nV.rate = X",
+        "def helper(): pass\nhelper.rate = X\ndef V(): return helper.rate",
+        "@functools.singledispatch\ndef V(x): pass\nV.register(int, lambda x: X)",
+        "class V:\n @functools.singledispatchmethod\n def method(self, x): return X",
+        "class V:\n @functools.cache\n def __call__(self): return X",
+        "class V: __call__ = functools.partialmethod(print, X)",
+        "@dataclasses.dataclass\nclass V: size: int = dataclasses.field(metadata={'unit': X})",
+        "V = types.MappingProxyType({'rate': X})",
+        "V = np.ma.array([1, 2, 3], mask=np.arange(3) == X)",
+        "V = np.ma.array([X, 0], mask=[False, True])",
+        "class Length(np.ndarray): pass\nV = np.ones(2).view(Length); V.unit, V.itself = X, V",
+    ],
+)
+def test_an_edit_counts_wherever_python_keeps_it(source):
+    def digest_of(value):
+        space = {"__name__": "__main__"}
+        exec("import dataclasses, functools, types, numpy as np\n" + source.replace("X", value), space)
+        return digest(eval("lambda: V", space), str)
+
+    assert digest_of("1") == digest_of("1") != digest_of("2")
+
+
+def test_the_mask_of_an_argument_counts():
+    first, same, other = (np.ma.array([1, 2], mask=mask) for mask in ([0, 1], [0, 1], [1, 0]))
+    assert digest(first, str) == digest(same, str) != digest(other, str)
 
 
 WRAPPINGS = [

@@ -8,9 +8,7 @@ they contain; joblib sorts mixed types by `hash`, which differs between runs.
 import argparse
 import contextlib
 import datetime
-import dis
 import functools
-import itertools
 import pickle
 import sys
 import types
@@ -19,13 +17,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._base.bounded import BoundedDict
-from zmesh._base.functions import CO_VARKEYWORDS, closure_of, code_objects
+from zmesh._base.functions import closure_of
 from zmesh._base.generators import is_global_generator
 from zmesh._base.user_modules import ANNOTATORS, is_user_module
+from zmesh._memo.definitions import code_of, globals_of, rest_of_class, rest_of_function
 from zmesh._memo.imports import imported_code
 from zmesh._memo.keys import ALWAYS_CHANGED, Digest, file_stamp, files_of, have_changed
 from zmesh._memo.names import is_own, path_of
@@ -35,16 +35,15 @@ from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import sentinels, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
-from zmesh._runtime.values.code_names import resolve_lazy_imports
 from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 
 _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
-_METHODS = (types.FunctionType, staticmethod, classmethod, property)
-_EXCEPT_CLAUSES = [  # the operations with which `except Error`, `except*` and a bare `except` begin
-    bytes(dis.opmap[name] for name in names)
-    for names in (["CHECK_EXC_MATCH"], ["CHECK_EG_MATCH"], ["PUSH_EXC_INFO", "POP_TOP"])
-]
+_METHODS = (
+    *(types.FunctionType, staticmethod, classmethod, property),
+    *(functools._lru_cache_wrapper, functools.partialmethod, functools.singledispatchmethod),
+)
+_PLAIN_ARRAYS = (np.memmap, np.matrix)  # their attributes add nothing to their values
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
 
 
@@ -184,6 +183,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 if not name:
                     sentinels.report_unnamed()
                 return "sentinel", module, name or token
+        if isinstance(value, np.ndarray) and getattr(value, "__dict__", None) and type(value) not in _PLAIN_ARRAYS:
+            return "array", type(value), np.asarray(value), self._of_unhashable(value)  # joblib omits masks and units
         torch = sys.modules.get("torch")
         if isinstance(value, getattr(torch, "Tensor", ())) and _is_dense(value):
             return _describe_tensor(value, torch)
@@ -255,7 +256,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         given = function.__defaults__, function.__kwdefaults__, captured
         used = None
         if is_user_module(function.__module__):
-            variables = _used(function) | _rest_of_code(function)
+            variables = globals_of(function) | rest_of_function(function)
             imports = imported_code(function, self._pass.files, as_loaded=self._pass.as_loaded)
             self._pass.uses_modules |= bool(imports) or any("." in name for name in variables)
             used = self._attributes(variables | {f"import {name}": code for name, code in imports.items()})
@@ -270,7 +271,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         self._pass.has_annotations |= is_copied
         if (is_copied and self._pass.is_check) or vars(cls).get("__slots__"):
             body = {name: value for name, value in body.items() if name not in ANNOTATORS}
-        body |= _rest_of_class(cls)
+        body |= rest_of_class(cls)
         return "class", cls.__module__, cls.__qualname__, cls.__bases__, self._attributes(body)
 
     def _attributes(self, values: dict[str, Any]) -> list[tuple[str, str]]:
@@ -286,6 +287,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 value = type(value).__name__, value.__func__
             elif isinstance(value, functools.cached_property):
                 value = value.func
+            elif isinstance(value, functools.singledispatchmethod):
+                value = value.dispatcher.registry
             count = len(self._visited)
             try:
                 found.append((name, _digest(value, self._pass, self._visited)))
@@ -344,9 +347,9 @@ def _describe_tensor(tensor: Any, torch: Any) -> Any:
 
 
 def _parts_of(value: Any) -> dict[str, Any]:
-    """Return {name: part} of a container, a partial, a bound method, a wrapper or an instance of the program's."""
+    """Return {name: part} of a container, a partial, a method, a wrapper, an array or an object of the program."""
     parts: dict[str, Any] = {}
-    if isinstance(value, dict):
+    if isinstance(value, dict | types.MappingProxyType):
         parts = {f"item {index}": pair for index, pair in enumerate(value.items())}
     elif isinstance(value, list | tuple | deque):
         parts = {f"item {index}": item for index, item in enumerate(value)}
@@ -356,94 +359,8 @@ def _parts_of(value: Any) -> dict[str, Any]:
         parts = {"func": value.__func__, "self": value.__self__}
     elif "__wrapped__" in getattr(value, "__dict__", ()):
         parts = {"wrapped": vars(value)["__wrapped__"]}
+    elif isinstance(value, np.ndarray):
+        parts = dict(getattr(value, "__dict__", {}))
     if isinstance(value, _NAMESPACES) or is_user_module(type(value).__module__):
         parts |= {"class": type(value), "attributes": object.__getstate__(value)}
     return parts
-
-
-def _used(function: types.FunctionType) -> dict[str, Any]:
-    """Return {name: value} of the globals that a function reads, also those of other modules of the program."""
-    names, attributes = _names(function.__code__)
-    passed_on = functools.cache(lambda: _passed_on(function.__code__))
-    found: dict[str, Any] = {}
-    seen: list[types.ModuleType] = []
-    todo = [("", function.__globals__, names)]
-    while todo:
-        before, space, names = todo.pop()
-        resolve_lazy_imports(space, names, function.__code__)
-        for name in sorted(names & space.keys()):
-            value = space[name]
-            if not isinstance(value, types.ModuleType):
-                found[before + name] = value
-            elif is_user_module(value.__name__) and value not in seen:
-                seen.append(value)
-                is_whole = name in passed_on()  # as to `getattr`
-                own = {one for one in vars(value) if is_whole and not one.startswith("__")}
-                todo.append((f"{before}{name}.", vars(value), attributes | own))
-    return found
-
-
-def _names(code: types.CodeType) -> tuple[set[str], set[str]]:
-    """Return the globals that code reads, and all names in it; also those of functions inside it."""
-    codes = list(code_objects(code))
-    instructions = (one for inner in codes for one in dis.get_instructions(inner))
-    read = {one.argval for one in instructions if one.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
-    return read, {name for inner in codes for name in inner.co_names}
-
-
-def _rest_of_code(function: types.FunctionType) -> dict[str, Any]:
-    """Return what `code_of` leaves out, where it can change a result. It is empty for most functions."""
-    rest: dict[str, Any] = {}
-    code = function.__code__
-    for index, inner in enumerate(code_objects(code)):
-        if any(start in inner.co_code[::2] for start in _EXCEPT_CLAUSES):
-            rest[f"try {index}"] = inner.co_exceptiontable  # the instructions do not say where an `else` begins
-        if inner.co_posonlyargcount and inner.co_flags & CO_VARKEYWORDS:
-            rest[f"slash {index}"] = inner.co_posonlyargcount  # it decides which keywords go to `**kwargs`
-    text = function.__doc__
-    if isinstance(text, str) and any(one.opname == "LOAD_CONST" and one.argval == text for one in dis.Bytecode(code)):
-        rest["the docstring"] = text  # an equal constant shares its place
-    return rest
-
-
-def _rest_of_class(cls: type[Any]) -> dict[str, Any]:
-    """Return the fields and settings that pydantic has moved out of the body of a model. Other classes have none."""
-    attributes = vars(cls)
-    if "__pydantic_fields__" not in attributes:
-        return {}
-    fields = attributes["__pydantic_fields__"]
-    rest = {"field order": list(fields), "dataclass settings": attributes.get("__pydantic_config__")}
-    options = [option for option in sys.modules["pydantic.fields"].FieldInfo.__slots__ if option[0] != "_"]
-    for name, info in fields.items():
-        rest[f"field {name}"] = [getattr(info, option, None) for option in options]
-    for name, private in attributes.get("__private_attributes__", {}).items():
-        rest[f"private {name}"] = private.default, private.default_factory
-    decorators = attributes["__pydantic_decorators__"]
-    for kind in decorators.__dataclass_fields__:
-        rest |= {f"{kind} {name}": decorator.info for name, decorator in getattr(decorators, kind).items()}
-    return rest
-
-
-def _passed_on(code: types.CodeType) -> set[str]:
-    """Return the globals and attributes whose values code uses for more than to reach one of their attributes."""
-    instructions = [one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG"]
-    names = {
-        one.argval
-        for one, following in itertools.pairwise(instructions)
-        if one.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR")
-        and not following.opname.endswith(("_ATTR", "_METHOD"))
-    }
-    return names.union(*(_passed_on(inner) for inner in code.co_consts if isinstance(inner, types.CodeType)))
-
-
-def code_of(code: types.CodeType, docstring: str | None = None) -> Any:
-    """Return what determines a function's behaviour, excluding its comments, docstring and position in the file.
-
-    This uses bytecode rather than source, because the file may have been edited since the program started, and workers
-    on other hosts may not have it.
-    """
-    constants = [code_of(one) if isinstance(one, types.CodeType) else one for one in code.co_consts]
-    if constants and docstring is not None and constants[0] == docstring:
-        constants[0] = None
-    names = code.co_names, code.co_varnames, code.co_freevars
-    return code.co_code, constants, names, code.co_argcount, code.co_kwonlyargcount, code.co_flags

@@ -38,7 +38,7 @@ UNUSED = (
 )
 UNMATCHED = (
     "the second run has made no call with the same code and values. They differ between the runs, or the old key has "
-    "missed a module or an object that cannot be pickled"
+    "missed a module or a value, as the changelog describes"
 )
 
 

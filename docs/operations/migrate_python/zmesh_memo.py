@@ -155,7 +155,7 @@ def _portable_digests() -> Any:
             return "class", cls.__module__, cls.__qualname__, cls.__bases__, self._attributes(body)
 
     digests._Hasher = Hasher
-    digests._rest_of_code = lambda function: {}  # 0.5.0 lacks it, and both runs have the same source
+    digests.rest_of_function = lambda function: {}  # 0.5.0 lacks it, and both runs have the same source
     if imported_code := getattr(digests, "imported_code", None):
         digests.imported_code = lambda *args, **kwargs: dict.fromkeys(imported_code(*args, **kwargs))
     return digests
