@@ -138,6 +138,7 @@ def test_the_fields_of_a_record_count(kinds, body, values):
         "class V: __call__ = functools.partialmethod(print, X)",
         "@dataclasses.dataclass\nclass V: size: int = dataclasses.field(metadata={'unit': X})",
         "V = types.MappingProxyType({'rate': X})",
+        "import string, threading\nV = string.Template('X'); V.locks = [threading.Lock()]",
         "V = np.ma.array([1, 2, 3], mask=np.arange(3) == X)",
         "V = np.ma.array([X, 0], mask=[False, True])",
         "class Length(np.ndarray): pass\nV = np.ones(2).view(Length); V.unit, V.itself = X, V",
@@ -152,6 +153,11 @@ def test_an_edit_counts_wherever_python_keeps_it(source):
     assert digest_of("1") == digest_of("1") != digest_of("2")
 
 
+def test_an_argument_may_hold_what_only_cloudpickle_can_send():
+    first, other = (types.SimpleNamespace(rate=rate, views=[types.MappingProxyType({})]) for rate in (1, 2))
+    assert digest(first, str) != digest(other, str)
+
+
 def test_the_mask_of_an_argument_counts():
     first, same, other = (np.ma.array([1, 2], mask=mask) for mask in ([0, 1], [0, 1], [1, 0]))
     assert digest(first, str) == digest(same, str) != digest(other, str)
@@ -164,6 +170,7 @@ WRAPPINGS = [
     "{1: INNER, 2: 0}",
     "collections.defaultdict(list, {None: INNER, 'b': 0})",
     "collections.Counter({None: 1, INNER if callable(INNER) else closure(INNER, 0): 2})",
+    "collections.defaultdict(int, {None: 1, closure(INNER, 0): 2})",
     "collections.deque([INNER, lock])",
     "functools.cache(closure(INNER, lock))",
     "functools.partial(print, INNER)",

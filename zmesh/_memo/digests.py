@@ -122,13 +122,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             self.dispatch_table = pickling.dispatch_table()
         self._pass = this_pass
         self._visited = visited  # functions and classes seen so far: they may refer to themselves
-        self._error: TypeError | None = None
-
-    def dump(self, value: Any) -> None:
-        """Add a whole value. If a part of a dict fails, joblib tries again, and may then skip that part."""
-        super().dump(value)
-        if self._error is not None:
-            raise self._error
+        self._is_complete = True  # if a part of a dict fails, joblib tries again, and may then skip that part
 
     def save(self, value: Any) -> None:
         """Add a value to the digest. The pickler calls this for each part of a value."""
@@ -141,13 +135,18 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         else:
             try:
                 super().save(self._substitute(value))
-            except TypeError as error:
-                self._error = error
+            except TypeError:
+                self._is_complete = False
                 raise
 
     def _batch_setitems(self, items: Iterable[Any], *rest: Any) -> None:
-        """Add the items of a mapping. If the keys cannot be sorted, joblib reads them twice."""
-        super()._batch_setitems(list(items), *rest)
+        """Add the items of a mapping. If the keys cannot be sorted, joblib may leave them all out."""
+        pairs = list(items)
+        try:
+            pairs.sort()
+        except TypeError:
+            pairs = [(self._part(key), value) for key, value in pairs]
+        super()._batch_setitems(pairs, *rest)
 
     def save_reduce(self, function: Any, args: Any, state: Any = None, *rest: Any, obj: Any = None) -> None:
         """Add an instance to the digest, given what its `__reduce__` has returned."""
@@ -289,14 +288,17 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 value = value.func
             elif isinstance(value, functools.singledispatchmethod):
                 value = value.dispatcher.registry
-            count = len(self._visited)
+            count, hasher = len(self._visited), _Hasher(self._pass, self._visited)
             try:
-                found.append((name, _digest(value, self._pass, self._visited)))
+                text = hasher.hash(value)
             except Exception as error:
                 if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
                     raise  # of a ref whose value is needed
+                text, hasher._is_complete = type(value).__qualname__, False
+            if not hasher._is_complete:
                 self._forget_visits(count)
-                found.append((name, type(value).__qualname__ if name in ANNOTATORS else self._of_unhashable(value)))
+                text = text if name in ANNOTATORS else self._of_unhashable(value) or text
+            found.append((name, text))
         return found
 
     def _forget_visits(self, count: int) -> None:
@@ -309,7 +311,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 self._visited[index] = None
 
     def _of_unhashable(self, value: Any) -> str:
-        """Return the digest of the parts of a value that can be hashed. Of a library's object, that is its type."""
+        """Return the digest of the parts of a value that can be hashed. Of a library's object, that is empty."""
         kind = type(value)
         if hasattr(kind, "__zmesh_key__"):
             return self._of_parts(value.__zmesh_key__())
@@ -323,7 +325,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         finally:
             if parts:
                 self._pass.opened.remove(id(value))
-        return self._part((kind.__qualname__, found)) if found else kind.__qualname__
+        return self._part((kind.__qualname__, found)) if found else ""
 
     def _of_parts(self, value: Any) -> str:
         if type(value) in (list, tuple):
@@ -332,7 +334,10 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
 
     def _part(self, value: Any) -> str:
         """Return the digest of an element of an unordered collection, independently of the other elements."""
-        return _digest(value, self._pass, list(self._visited))
+        hasher = _Hasher(self._pass, list(self._visited))
+        found: str = hasher.hash(value)
+        self._is_complete &= hasher._is_complete
+        return found
 
 
 def _is_dense(tensor: Any) -> bool:
