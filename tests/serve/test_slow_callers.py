@@ -1,5 +1,6 @@
 """A replica that retires fails no request, however late its callers hear from it, or of it."""
 
+import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +12,7 @@ from zmesh import serve
 from zmesh._runtime.session.session import current
 from zmesh._wire.messages import Unsteal, WorkerDied
 from zmesh.serve._routing.router import Router
+from zmesh.serve.exceptions import DeploymentUnavailableError
 
 pytestmark = pytest.mark.expects_warnings("serve.rejected_config")
 
@@ -79,3 +81,22 @@ def test_a_request_to_a_replica_that_has_exited_goes_to_another(monkeypatch):
         until(lambda: actor.failure)
     serve.run(Accumulates.options(max_queued_requests=100).bind())  # sends a new table
     assert response.result(timeout_s=60) == {}
+
+
+def test_a_request_that_outlasts_its_retiring_replica_is_not_repeated(tmp_path):
+    @serve.deployment(graceful_shutdown_timeout_s=0.2, graceful_shutdown_wait_loop_s=0.1)
+    class Pays:
+        def __init__(self, wait_s):
+            self.wait_s = wait_s
+
+        async def __call__(self):
+            with open(tmp_path / "payments", "a") as file:
+                file.write("x")
+            await asyncio.sleep(self.wait_s)
+
+    response = serve.run(Pays.bind(600)).remote()
+    until((tmp_path / "payments").exists)
+    serve.run(Pays.bind(0))
+    with pytest.raises(DeploymentUnavailableError, match="may have run"):
+        response.result(timeout_s=60)
+    assert (tmp_path / "payments").read_text() == "x"

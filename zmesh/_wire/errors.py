@@ -1,8 +1,9 @@
-"""Summarizes the errors of tasks in one line, without unpickling them."""
+"""Summarizes and marks the errors of tasks, without unpickling them."""
 
 import msgpack
 
 from zmesh._base.urls import redact
+from zmesh._wire.messages import ERROR, Outcome
 
 SUMMARY_CHARS_MAX = 200
 
@@ -11,6 +12,15 @@ def error_line(name: str, message: str) -> str:
     """Return the name of an exception's class and the first line of its message."""
     first = redact(message.partition("\n")[0][: 10 * SUMMARY_CHARS_MAX])
     return "".join(filter(str.isprintable, f"{name}: {first}"))[:SUMMARY_CHARS_MAX].rstrip(": ")
+
+
+def as_started(failure: Outcome) -> Outcome:
+    """Add `may_have_run` to the error of a call that may have started before its actor died."""
+    status, value = failure
+    if status != ERROR:
+        return failure
+    name, text, attributes = value
+    return ERROR, (name, text, attributes | {"may_have_run": True})
 
 
 def own_error(packed: bytes) -> str:

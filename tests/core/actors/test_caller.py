@@ -705,6 +705,17 @@ def test_calls_fail_after_the_actor_exits_and_are_ignored_before_it_is_created()
     assert server.effects == []
 
 
+@pytest.mark.parametrize("is_settled", [False, True])
+def test_exit_marks_the_calls_that_may_have_had_an_effect(is_settled) -> None:
+    server = Server()
+    server.called(1, 2)
+    server.next()
+    server.core.is_settled = is_settled
+    server.core.end((m.ERROR, ("ActorDiedError", "over", {})), 0.0)
+    [done] = [effect.message for effect in server.effects if type(effect) is Send and type(effect.message) is m.Done]
+    assert ["may_have_run" in result[3][2] for result in done.results] == [not is_settled, False]
+
+
 def test_exit_fails_running_calls_exactly_once() -> None:
     server = Server(io=2)
     server.called(1, 2, group="io")

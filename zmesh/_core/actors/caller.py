@@ -40,6 +40,7 @@ from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tickets import Tickets
 from zmesh._core.timers import Timers
+from zmesh._wire.errors import as_started
 from zmesh._wire.ids import (
     NODE_ID_BYTES,
     PEER_ID_BYTES,
@@ -600,7 +601,7 @@ class ActorCalls:
         actor.queue.clear()
         for position, call in enumerate(calls):
             if call.state is not RESOLVED:
-                error = _may_have_run(failure) if position < begun else failure
+                error = as_started(failure) if position < begun else failure
                 self._tasks.interrupted(call, error, now, final=True)
         if actor.retiring and self.known.get(actor.oid) is actor:
             del self.known[actor.oid]
@@ -696,15 +697,6 @@ def _count_started(actor: Actor) -> int:
         return sent.index(actor.last) + 1
     # That call is no longer in `sent` because it has returned, so only older calls may have started.
     return sum(seq < actor.last for seq in sent)
-
-
-def _may_have_run(failure: Outcome) -> Outcome:
-    """Add `may_have_run` to the error of a call that may have started before its actor died."""
-    status, value = failure
-    if status != ERROR:
-        return failure
-    name, text, attributes = value
-    return ERROR, (name, text, attributes | {"may_have_run": True})
 
 
 def _unavailable(actor: Actor) -> str:

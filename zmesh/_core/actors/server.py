@@ -16,6 +16,7 @@ from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.execution import Arguments, Running, WorkSpec
 from zmesh._core.tasks.outbox import FLUSH_AGE_S, STALL_S, Outbox
 from zmesh._core.timers import Timers
+from zmesh._wire.errors import as_started
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import (
     CANCELLED,
@@ -84,6 +85,7 @@ class ActorServer:
         self.may_have_calls = False  # whether any call may be queued; it can be true although none is
         self.retired = False  # whether no handle to the actor remains, in which case it exits once it is idle
         self.failure: Outcome | None = None  # the result of every call, once the actor has ended
+        self.is_settled = False  # whether the calls that still start have no effect; see CALLS_SETTLED
         self._callers: dict[PeerID, Caller] = {}
         self._gone: BoundedDict[PeerID, bool] = BoundedDict(GONE_MAX)  # dead callers on this host, oldest first
         self._flush_timer = 0
@@ -366,9 +368,10 @@ class ActorServer:
     def end(self, failure: Outcome, now: float) -> None:
         """Fail all running, queued and future calls, because the actor is exiting."""
         self.failure = failure
+        interrupted = failure if self.is_settled else as_started(failure)
         for running in self.running.values():
             running.stopped = CANCELLED
-            self._add(running.victim, (running.seq, running.attempt, *failure), 0, now)
+            self._add(running.victim, (running.seq, running.attempt, *interrupted), 0, now)
         for group in self.groups.values():
             for peer, record in group.queue:
                 self.arguments.forget(peer, [record])

@@ -325,6 +325,7 @@ class ActorLoop:
         while core.shutdown.awaited:
             await asyncio.sleep(SETTLE_POLL_INTERVAL_S)
         with reactor.lock:
+            core.server.is_settled = True
             self._worker.begin_call(core.me, CALLS_SETTLED)
             self._worker.begin_call = lambda caller, seq: None  # later calls must not overwrite that record
 
