@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import zmesh
 from tests.serve.updated_apps import Accumulates
 from tests.until import until
 from zmesh import serve
@@ -14,7 +15,16 @@ from zmesh._wire.messages import Unsteal, WorkerDied
 from zmesh.serve._routing.router import Router
 from zmesh.serve.exceptions import DeploymentUnavailableError
 
-pytestmark = pytest.mark.expects_warnings("serve.rejected_config")
+pytestmark = [pytest.mark.expects_warnings("serve.rejected_config"), pytest.mark.usefixtures("delete_applications")]
+pytest.importorskip("uvicorn", reason="in the extra `libraries`")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh():
+    with zmesh.init("local", num_cpus=2):
+        serve.start(http_options={"port": 0})
+        yield
+        serve.shutdown()
 
 
 class SlowLink:
