@@ -138,6 +138,12 @@ def test_the_fields_of_a_record_count(kinds, body, values):
         "class V: __call__ = functools.partialmethod(print, X)",
         "@dataclasses.dataclass\nclass V: size: int = dataclasses.field(metadata={'unit': X})",
         "V = types.MappingProxyType({'rate': X})",
+        "V = {X: 0}.keys()",
+        "V = {0: X}.values()",
+        "import collections\nV = collections.OrderedDict(rate=X).items()",
+        "V = memoryview(bytes([X]))",
+        "import struct\nV = struct.Struct('Xi')",
+        "V = compile('X + rate', 'formula', 'eval')",
         "import string, threading\nV = string.Template('X'); V.locks = [threading.Lock()]",
         "V = np.ma.array([1, 2, 3], mask=np.arange(3) == X)",
         "V = np.ma.array([X, 0], mask=[False, True])",
@@ -153,14 +159,26 @@ def test_an_edit_counts_wherever_python_keeps_it(source):
     assert digest_of("1") == digest_of("1") != digest_of("2")
 
 
-def test_an_argument_may_hold_what_only_cloudpickle_can_send():
-    first, other = (types.SimpleNamespace(rate=rate, views=[types.MappingProxyType({})]) for rate in (1, 2))
-    assert digest(first, str) != digest(other, str)
+@pytest.mark.parametrize("holder", [dict, types.SimpleNamespace])
+def test_an_argument_may_hold_what_only_cloudpickle_can_send(holder):
+    def digest_of(rate=1, inside=1, behind=1):
+        return digest(holder(rate=rate, views=[types.MappingProxyType({0: inside}), behind]), str)
+
+    assert digest_of() == digest_of()
+    assert len({digest_of(), digest_of(rate=2), digest_of(inside=2), digest_of(behind=2)}) == 4
 
 
 def test_the_mask_of_an_argument_counts():
     first, same, other = (np.ma.array([1, 2], mask=mask) for mask in ([0, 1], [0, 1], [1, 0]))
     assert digest(first, str) == digest(same, str) != digest(other, str)
+
+
+def test_a_mapped_array_counts_by_its_values_wherever_its_file_is(tmp_path):
+    def digest_of(name, values):
+        np.save(tmp_path / name, values)
+        return digest(np.load(tmp_path / name, mmap_mode="r"), str)
+
+    assert digest_of("first.npy", [1, 2]) == digest_of("moved.npy", [1, 2]) != digest_of("first.npy", [1, 3])
 
 
 WRAPPINGS = [

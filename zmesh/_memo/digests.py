@@ -10,6 +10,7 @@ import contextlib
 import datetime
 import functools
 import pickle
+import struct
 import sys
 import types
 from collections import OrderedDict, deque
@@ -45,6 +46,7 @@ _METHODS = (
 )
 _PLAIN_ARRAYS = (np.memmap, np.matrix)  # their attributes add nothing to their values
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
+_SEQUENCES: tuple[type[Any], ...] = (list, tuple, deque, type({}.keys()), type({}.values()), type({}.items()))
 
 
 @dataclass(slots=True)
@@ -111,8 +113,9 @@ def _check_of(thing: Any, of_ref: Callable[[ObjectRef[Any]], str], *, as_loaded:
 
 
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
-    found: str = _Hasher(this_pass, visited).hash(value)
-    return found
+    hasher = _Hasher(this_pass, visited)
+    found: str = hasher.hash(value)
+    return found if hasher._is_complete else hasher._of_unhashable(value) or found
 
 
 class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
@@ -352,12 +355,18 @@ def _describe_tensor(tensor: Any, torch: Any) -> Any:
 
 
 def _parts_of(value: Any) -> dict[str, Any]:
-    """Return {name: part} of a container, a partial, a method, a wrapper, an array or an object of the program."""
+    """Return {name: part} of a value that joblib cannot hash. A library's object, such as a lock, has none."""
     parts: dict[str, Any] = {}
     if isinstance(value, dict | types.MappingProxyType):
         parts = {f"item {index}": pair for index, pair in enumerate(value.items())}
-    elif isinstance(value, list | tuple | deque):
+    elif isinstance(value, _SEQUENCES):
         parts = {f"item {index}": item for index, item in enumerate(value)}
+    elif isinstance(value, memoryview):
+        parts = {"values": np.asarray(value)}
+    elif isinstance(value, struct.Struct):
+        parts = {"format": value.format}
+    elif isinstance(value, types.CodeType):  # as from `compile`
+        parts = {"code": code_of(value)}
     elif isinstance(value, functools.partial):
         parts = {"func": value.func, "args": value.args, "keywords": value.keywords}
     elif isinstance(value, types.MethodType):
