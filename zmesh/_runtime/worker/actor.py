@@ -31,6 +31,7 @@ from zmesh._runtime.values import task_errors
 from zmesh._runtime.worker.checkpoints import Checkpoints
 from zmesh._runtime.worker.exit_handlers import exit_process
 from zmesh._runtime.worker.interface import LEAVE, Outcome, WorkerInterface, current_call
+from zmesh._wire.errors import as_started
 from zmesh._wire.ids import actor_id
 from zmesh._wire.messages import CANCELLED, END, ERROR
 from zmesh._wire.specs import ActorPlan
@@ -357,8 +358,8 @@ class ActorProcess:
         status, (name, text, attributes) = self._died_error(reason)
         attributes[IS_EXIT] = True
         self.failure = status, (name, text, attributes)
-        # Unlike the calls that are still queued, this call has started, so set `may_have_run` on its error.
-        return status, (name, text, attributes | {"may_have_run": True, IS_UNLISTED: True}), [], 0
+        status, failure = as_started((status, (name, text, attributes | {IS_UNLISTED: True})))  # unlike queued calls
+        return status, failure, [], 0
 
     def crash(self, code: Any) -> None:
         """Exit the process as `sys.exit(code)` would. May be called from any thread.
