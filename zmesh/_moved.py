@@ -98,6 +98,8 @@ RENAMED = {
     "zmesh._runtime.values.by_value:_make_lazy": "zmesh._runtime.values.reducers:make_cached_property",
     "zmesh._runtime.values.by_value:_open_temporary": "zmesh._runtime.values.reducers:open_temporary",
     "zmesh.data._engine.execution.report:SourceWarnings": "zmesh.data._engine.operators.stored_plans:SourceWarnings",
+    "zmesh.data._engine.formats.table_formats:_scan_delta": "zmesh.data._engine.operators.stored_plans:_scan_delta",
+    "zmesh.data._engine.formats.table_formats:_source": "zmesh.data._engine.operators.stored_plans:_source",
     "zmesh.data._engine.operators.exchange:finish_aggregates": (
         "zmesh.data._engine.operators.stored_plans:finish_aggregates"
     ),

@@ -171,3 +171,31 @@ def test_the_dict_subclasses_in_rows_of_0_5_0_open_as_plain_dicts(tmp_path):
     rows = Store(tmp_path / "store").load("rows")
     assert rows == [{"facts": {"page": "a"}}, {"facts": {"coupon": "X"}}, {"id": 0, "b": None}, {"id": 1, "b": 5}]
     assert type(rows[0]["facts"]) is type(rows[2]) is dict
+
+
+STORE_DELTA = """
+import sys, deltalake, pyarrow
+from zmesh import data
+from zmesh.util.checkpoint import Store
+
+table = sys.argv[1] + "/table"
+deltalake.write_deltalake(table, pyarrow.table({"id": [1, 2]}), configuration={"delta.enableDeletionVectors": "true"})
+Store(sys.argv[1] + "/store").save("rows", data.read_delta(table))
+deltalake.write_deltalake(table, pyarrow.table({"id": [3]}), mode="append")
+"""
+SUM_STORED = """
+import sys
+from zmesh.util.checkpoint import Store
+
+assert Store(sys.argv[1] + "/store").load("rows").sum("id") == 3
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["c5f72b68", "0682cdef", LAST_RELEASE])
+def test_a_stored_dataset_keeps_its_version_of_a_table_that_needs_the_engine_of_deltalake(commit, tmp_path):
+    pytest.importorskip("deltalake")
+    release = extract_release(commit, tmp_path / "release")
+    subprocess.run([sys.executable, "-c", STORE_DELTA, tmp_path], cwd=release, check=True)
+    assert any(b"_scan_delta" in file.read_bytes() for file in (tmp_path / "store").rglob("*") if file.is_file())
+    subprocess.run([sys.executable, "-c", SUM_STORED, tmp_path], check=True)

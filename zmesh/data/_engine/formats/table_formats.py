@@ -60,7 +60,7 @@ class _DataFile(NamedTuple):
     bounds: Mapping[str, tuple[Any, Any]] = {}  # see `Expr.may_hold`
 
 
-def _source(
+def snapshot_source(
     name: str, scan: Scan, files: Sequence[_DataFile], schema: pa.Schema, wanted: int | None, *, is_ordered: bool = True
 ) -> Read:
     """Return the source of a snapshot. `is_ordered` means that `scan` always yields the rows in the same order."""
@@ -74,11 +74,11 @@ def _source(
 
     def narrow(names: Sequence[str]) -> Read:
         blocks.check_names(schema.names, names)
-        return _source(name, scan, files, pa.schema(map(schema.field, names)), wanted, is_ordered=is_ordered)
+        return snapshot_source(name, scan, files, pa.schema(map(schema.field, names)), wanted, is_ordered=is_ordered)
 
     def prune(keep: Any) -> Read:
         kept = [file for file in files if keep.may_hold(file.bounds)]
-        return _source(name, scan, kept, schema, wanted, is_ordered=is_ordered)
+        return snapshot_source(name, scan, kept, schema, wanted, is_ordered=is_ordered)
 
     lengths = [file.rows for file in files if file.rows is not None]
     count = partial(sum, lengths) if len(lengths) == len(files) else None
@@ -124,7 +124,7 @@ def _delta_snapshot(table: Any, path: str, storage_options: dict[str, str] | Non
     except deltalake.exceptions.DeltaProtocolError:  # deletion vectors or renamed columns need deltalake's own engine
         table.scan()  # raises an error that names the feature if that engine lacks it too
         version = _DeltaVersion(_delta_digest(table), (path, table.version(), storage_options))
-        return _source("read_delta", _scan_delta, [_DataFile(version)], schema, 1, is_ordered=False)
+        return snapshot_source("read_delta", scan_delta, [_DataFile(version)], schema, 1, is_ordered=False)
     added = table.get_add_actions()
     lengths = dict(zip(added["path"].to_pylist(), added["num_records"].to_pylist(), strict=True)) if fragments else {}
     lengths |= {unquote(path): rows for path, rows in lengths.items() if unquote(path) not in lengths}
@@ -133,7 +133,7 @@ def _delta_snapshot(table: Any, path: str, storage_options: dict[str, str] | Non
         keys = get_partition_keys(fragment.partition_expression) if partitions else {}
         bounds = {name: (keys[name], keys[name]) for name in partitions if _is_bound(keys.get(name))}
         files.append(_DataFile(fragment, lengths.get(fragment.path), bounds))
-    return _source("read_delta", partial(_scan_fragments, schema), files, schema, wanted)
+    return snapshot_source("read_delta", partial(_scan_fragments, schema), files, schema, wanted)
 
 
 def _is_bound(value: Any) -> bool:
@@ -167,13 +167,10 @@ def _delta_digest(table: Any) -> str:
     return hashlib.sha256(repr((table.metadata().id, names)).encode()).hexdigest()
 
 
-def _scan_delta(tables: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
-    import deltalake
-
-    for version in tables:
-        # A dataset that was stored before 0.5.0 has only the arguments.
-        table = version.open() if isinstance(version, _DeltaVersion) else deltalake.DeltaTable(*version)
-        yield from table.scan(schema.names)
+def scan_delta(versions: Sequence[_DeltaVersion], schema: pa.Schema) -> Iterator[Any]:
+    """Yield the batches of whole tables."""
+    for version in versions:
+        yield from version.open().scan(schema.names)
 
 
 def iceberg_source(
@@ -206,7 +203,7 @@ def iceberg_source(
         [*options["selected_fields"]],
         options.get("row_filter"),
     ]
-    return _source("read_iceberg", read, tasks, scan.projection().as_arrow(), wanted), identity
+    return snapshot_source("read_iceberg", read, tasks, scan.projection().as_arrow(), wanted), identity
 
 
 def _iceberg_file(scan: Any, task: Any, *, is_filtered: bool) -> _DataFile:

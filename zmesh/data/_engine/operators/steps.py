@@ -260,11 +260,11 @@ class BatchStep(UdfStep):
         return is_plain and self.size == blocks.PER_TABLE
 
     def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
-        """See `Step`. The tables of `map_groups` are runs of groups, or single groups in a stored plan."""
+        """See `Step`. The tables of `map_groups` are runs of groups."""
         if self.size != blocks.PER_TABLE:
             return super().run(tables, task)
         record_fallback(self.name, "it calls a Python function")
-        runs = (_as_run(table) for table in tables if len(table))
+        runs = filter(len, tables)
         if self._converts_runs:
             return self._apply_to_runs(runs, task)
         return self._apply_to_batches(self._groups(runs), task)
@@ -360,9 +360,9 @@ class BatchStep(UdfStep):
         )
 
 
-def _as_run(table: GroupRun | Table) -> GroupRun:
+def _as_run(table: Table) -> GroupRun:
     """Return a table as the input of one call."""
-    return table if isinstance(table, GroupRun) else GroupRun(table, (0, len(table)))
+    return GroupRun(table, (0, len(table)))
 
 
 def is_callable_class(function: Any) -> bool:
