@@ -193,15 +193,15 @@ def query_node_with_one_client(filters: dict[str, Any], client_rows: list[Any]) 
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("tasks", 7), ("before", "now"), ("object", 1), ("object", b"short"), ("seconds", "a"), ("number", "a")],
+    [("tasks", 7), ("before", "now"), ("object", 1), ("object", b"short"), ("seconds", "a"), ("number", "a"), ("x", 1)],
 )
 def test_query_with_a_malformed_filter_is_refused(name: str, value: Any) -> None:
     (warning,) = query_node_with_one_client({name: value}, []).silent
     assert f"invalid value for the filter {name!r}" in warning
 
 
-def test_valid_and_unknown_filters_are_accepted() -> None:
-    filters = {"before": WALL, "seconds": 5, "object": bytes(28), "of_a_newer_release": 1}
+def test_valid_filters_are_accepted() -> None:
+    filters = {"before": WALL, "seconds": 5, "object": bytes(28)}
     assert not query_node_with_one_client(filters, []).silent
 
 

@@ -155,7 +155,7 @@ def test_a_peer_without_a_grant_is_not_admitted(pair, password):
     transfer(pair, os.urandom(2 * CHUNK_BYTES))
 
 
-@pytest.mark.parametrize("obstacle", ["firewall", "no AES", "older node", "few descriptors", "no port", "no socket"])
+@pytest.mark.parametrize("obstacle", ["firewall", "no AES", "no grant", "few descriptors", "no port", "no socket"])
 def test_without_the_connection_no_chunk_is_requested_twice(pair, monkeypatch, obstacle):
     with Relay("127.0.0.1", 1) as firewall:
         firewall.refuse()

@@ -2,7 +2,6 @@
 
 Wherever a private node, or the node of a plain `zmesh up`, would start, each worker host starts a node with a share of
 its CPUs. The program gets a node without CPUs, or a remote client's. The workers' nodes stop when that one has exited.
-Only the standard library is imported beforehand, so this also works with an earlier release on PYTHONPATH.
 """
 
 import atexit

@@ -21,7 +21,7 @@ def _are_filters(value: Any) -> bool:
 
 Time = Annotated[float, _is_time]
 
-# The value type of each query filter. Unknown filters are ignored.
+# The value type of each query filter.
 _FILTER_TYPES: dict[str, Any] = {
     "actor": bytes,
     "before": Annotated[float, lambda value: type(value) in (float, int)],  # only output printed before this time
@@ -41,10 +41,11 @@ _FILTER_TYPES: dict[str, Any] = {
 
 
 def invalid_filter(filters: dict[str, Any]) -> str | None:
-    """Return the name of the first filter whose value has the wrong type, if any."""
-    return next(
-        (name for name, value in filters.items() if not validator_for(_FILTER_TYPES.get(name, Any))(value)), None
-    )
+    """Return the name of the first filter that is unknown or whose value has the wrong type, if any."""
+    for name, value in filters.items():
+        if name not in _FILTER_TYPES or not validator_for(_FILTER_TYPES[name])(value):
+            return name
+    return None
 
 
 def _are_rows(value: Any) -> bool:
