@@ -373,6 +373,23 @@ LOCAL = {  # {a part of the reason: the program, which runs with `fork`}
             pool.map(fill, range(2))
         print(list(array))
         """,
+    "handler of SIGALRM": """
+        import signal
+        signal.signal(signal.SIGALRM, lambda *_: print("timeout", flush=True))
+        with Pool(2) as pool:
+            pool.apply(signal.raise_signal, [signal.SIGALRM])
+        """,
+    "cached results of `settings`": """
+        import functools
+        @functools.cache
+        def settings():
+            return {"rate": 1}
+        def rate():
+            return settings()["rate"]
+        settings()["rate"] = 5
+        with Pool(2) as pool:
+            print(pool.apply(rate))
+        """,
     "Lock of multiprocessing": """
         from tool import settings, work
         settings.HANDLE = mp.Lock()
@@ -846,6 +863,33 @@ def test_local_workers_keep_their_numbers(run):
                 print(pool.apply(number))
         """
     assert "stayed local" in last_line_of(run, program)
+
+
+def test_the_trial_of_the_script_takes_no_workers_number(run):
+    program = """
+        import time
+        def work(_):
+            time.sleep(0.2)
+            return mp.current_process()._identity[0] <= 2
+        if __name__ == "__main__":
+            with Pool(2) as pool:
+                print(set(pool.map(work, range(10), 1)))
+        """
+    assert last_line_of(run, program) == "zmesh: 10 calls went to 1 host"
+
+
+@pytest.mark.parametrize(("step", "outcome"), [("cache_info", "stayed local"), ("cache_clear", "1 call went")])
+def test_a_forked_pool_stays_here_while_a_module_has_cached_results(run, tmp_path, step, outcome):
+    module = "import functools\n@functools.lru_cache\ndef table(): return {}\ndef size(): return len(table())"
+    (tmp_path / "cached.py").write_text(module)
+    program = f"""
+        import cached
+        cached.table()["key"] = 1
+        cached.table.{step}()
+        with mp.get_context("fork").Pool(2) as pool:
+            print(pool.apply(cached.size))
+        """
+    assert outcome in last_line_of(run, program)
 
 
 def test_workers_count_as_many_cpus_as_the_program(run):

@@ -3,12 +3,14 @@
 import io
 import logging
 import pickle
+import signal
 import sys
 import threading
 import types
 from typing import Any
 
-from zmesh._base.pickling import Call
+from zmesh._base.pickling import CachedFunction, Call
+from zmesh._base.user_modules import is_user_module
 from zmesh._launch import digests, hidden, imports, report, trials
 from zmesh._launch.routes import Route, StaysLocal, check_paths
 from zmesh._runtime.program import library_settings, loggers, warning_filters
@@ -40,6 +42,11 @@ def _is_open_for_writing(value: Any) -> bool:
         return "w" in value.mode
     is_file = issubclass(type(value), io.FileIO | io.BufferedWriter | io.BufferedRandom | io.TextIOWrapper)
     return is_file and value not in (sys.stdout, sys.stderr) and not value.closed and value.writable()
+
+
+def _is_filled_cache(value: Any) -> bool:
+    """Return whether a value is a function of the program with cached results, which a copy would lack."""
+    return type(value) is CachedFunction and is_user_module(value.__module__) and value.cache_info().currsize > 0
 
 
 def _is_reordered(value: Any) -> bool:
@@ -94,6 +101,8 @@ class Fork:
     def __init__(self, start: Any) -> None:
         if found := report.locks():
             raise StaysLocal(f"the program has a {type(found[0]).__name__} of multiprocessing, which workers inherit")
+        if is_user_module(str(getattr(signal.getsignal(signal.SIGALRM), "__module__", "signal"))):
+            raise StaysLocal("its workers inherit the program's handler of SIGALRM")
         hidden.check_standard_library()
         self._start = start._replace(logging=loggers.state())
         self._own = imports.own_modules()
@@ -149,8 +158,11 @@ class Fork:
         self._variables[module] = dict(self._values[module])
         for name, value in self._values[module].items():
             self._check_unchanged(module, name, value)
-            if any(map(_is_open_for_writing, imports.contents(value, module))):
+            contents = imports.contents(value, module)
+            if any(map(_is_open_for_writing, contents)):
                 self._obstacles[module] = f"its workers share the open file in `{module}.{name}`"
+            if any(map(_is_filled_cache, contents)):
+                self._obstacles[module] = f"its workers inherit the cached results of `{module}.{name}`"
 
     def _check_script(self, names: set[str]) -> None:
         """Raise StaysLocal unless copies of these globals are what the original's workers have."""
@@ -161,6 +173,8 @@ class Fork:
             contents = imports.contents(now.get(name), "__main__")
             if any(map(_is_open_for_writing, contents)):
                 raise StaysLocal(f"its workers share the open file in `{name}`")
+            if any(map(_is_filled_cache, contents)):
+                raise StaysLocal(f"its workers inherit the cached results of `{name}`")
             if any(map(_is_reordered, contents)):
                 raise StaysLocal(f"a copy of the set in `{name}` would have another order")
         self._examined |= names

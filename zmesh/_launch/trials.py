@@ -2,10 +2,11 @@
 
 import contextlib
 import functools
+import itertools
 import logging
-import multiprocessing
 import os
 import traceback
+import types
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -42,7 +43,9 @@ def _call_elsewhere(function: Callable[[], Any]) -> Any:
     own = internal.node_info().id
     node = max(internal.node_cpus().items(), key=lambda item: (item[1] > 0, item[0] != own), default=[own])[0]
     options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}
-    executor = Executor(1, multiprocessing.get_context("spawn"), options=options)
+    # The program's first worker must still get the number 1, by which it may choose a seed or a device.
+    context = types.SimpleNamespace(get_start_method=lambda **_: "spawn", zmesh_numbers=itertools.count(1))
+    executor = Executor(1, context, options=options)
     executor._settings.refusals.fails_program = False
     used_hosts = set(proxy.used_hosts)
     try:

@@ -2,7 +2,7 @@
 
 import itertools
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import process as standard
 from multiprocessing import process
 from typing import Any, NamedTuple, Protocol
@@ -33,6 +33,7 @@ class Settings:
         inherits: Whether the workers get the variables of modules, as with `fork`.
         given: Variables of installed modules that they get too; see `module_state.Recorder`.
         has_script: Whether their initializer imports the script, as under `zmesh launch`.
+        numbers: Those for the names of its workers.
         awaits_calls, awaits_workers: Whether the program's exit waits for the calls, and for the workers to exit.
         is_interruptible: Whether `Workers.interrupt` works, which costs each worker a call.
         replaces_leaking: Whether a worker whose memory grows from call to call is replaced.
@@ -54,6 +55,7 @@ class Settings:
         self.inherits = getattr(context, "get_start_method", lambda allow_none: "fork")(allow_none=False) == "fork"
         self.given: dict[str, dict[str, Any]] = getattr(context, "zmesh_variables", {})
         self.has_script: bool = getattr(context, "zmesh_has_script", False)
+        self.numbers: Iterator[int] = getattr(context, "zmesh_numbers", worker_numbers)
         self.awaits_calls = self.awaits_workers = True
         self.is_interruptible = False
         # An initializer may take one of `max_workers` things from a queue, so it runs again only if that is expected.

@@ -9,7 +9,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._parallel.actors import worker
-from zmesh._parallel.calls import worker_numbers
+from zmesh._parallel.calls import Settings
 from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value
@@ -24,15 +24,11 @@ class Inheritance:
 
     Args:
         initial: The ref of the initializer and its arguments, if there is one.
-        given: As for `Recorder`.
-        is_forked: Whether the workers inherit anything. Spawned ones do not.
     """
 
-    def __init__(
-        self, pool: by_value.Pool, initial: list[Any], given: dict[str, dict[str, Any]], *, is_forked: bool
-    ) -> None:
-        self._given = given
-        self._pool, self._initial, self._is_forked = pool, initial, is_forked
+    def __init__(self, pool: by_value.Pool, initial: list[Any], settings: Settings) -> None:
+        self._given, self._numbers = settings.given, settings.numbers
+        self._pool, self._initial, self._is_forked = pool, initial, settings.inherits
         self._authkey = bytes(process.current_process().authkey)
         self._lock = threading.RLock()
         self._state = b""
@@ -40,7 +36,7 @@ class Inheritance:
         # fetches only those that it needs, so the secrets of a module that it does not import stay here.
         self._stored: list[Any] = []
         self._refs: list[Any] = []
-        self._is_due = is_forked
+        self._is_due = settings.inherits
 
     def record(self) -> None:
         """Record the program's state, at the moment at which the standard library would fork. Runs user code."""
@@ -79,7 +75,7 @@ class Inheritance:
                         self._stored[index] = api.put(data)
                     except StoreFullError as error:
                         self._stored[index] = str(error)  # a worker that needs the value reports this
-            number = next(worker_numbers)
+            number = next(self._numbers)
             stored, refs = tuple(self._stored), tuple(self._refs)
             inherited = worker.Inherited(self._state, stored, refs, number, self._authkey, self._is_forked)
         return inherited, self._initial

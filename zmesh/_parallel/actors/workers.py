@@ -54,7 +54,7 @@ class ActorWorkers:
         self._destination.has_script = settings.has_script
         with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
             initial = [] if settings.initializer is None else [api.put((settings.initializer, settings.initargs))]
-        self.inheritance = Inheritance(self._destination, initial, settings.given, is_forked=settings.inherits)
+        self.inheritance = Inheritance(self._destination, initial, settings)
         self._capturer = ActorCapturer(self._destination)
         self._placement = Placement(settings.options)
         self._proxies: dict[Worker, WorkerProxy] = {}
