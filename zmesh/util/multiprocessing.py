@@ -13,6 +13,7 @@ from multiprocessing import (
     get_logger,
     get_start_method,
     log_to_stderr,
+    parent_process,
     set_forkserver_preload,
     set_start_method,
 )
@@ -66,7 +67,7 @@ __all__ = [
 ]
 _STANDARD = (
     *(ProcessError, TimeoutError, current_process, freeze_support, get_all_start_methods),
-    *(get_logger, get_start_method, log_to_stderr, set_forkserver_preload, set_start_method),
+    *(get_logger, get_start_method, log_to_stderr, parent_process, set_forkserver_preload, set_start_method),
 )
 _ABSENT = {
     **dict.fromkeys(("RawArray", "RawValue", "sharedctypes"), NO_MEMORY),

@@ -103,6 +103,7 @@ KINDS = [
         "@.add(#)",
     ),
     ("class @(metaclass=Meta):\n    seen = []", "@.seen", "@.seen.append(#)"),
+    ("def @(x): return 0\n@ = functools.singledispatch(@)", "(@(1), @('a'))", "@.register(int, lambda x: #)"),
     ("@ = logging.getLogger('@')", "@.name", "@ = logging.getLogger('n#')"),
 ]
 
@@ -460,3 +461,84 @@ def look(_):
 def test_workers_inherit_common_settings(run, settings):
     script = settings + "with Pool(1) as pool: print(pool.map(look, range(2)), pool.apply(look, [0]))"
     assert run("zmesh", script) == run("fork", script)
+
+
+OUTPUT = """
+import logging, os, pathlib, shutil, tempfile
+from os import remove
+class Files: delete = os.unlink
+{}
+def work(n):
+    with open("out/rows", "a") as file: file.write(f"{{n}}\\n")
+    Files.delete(pathlib.Path(f"out/{{n}}").touch() or f"out/{{n}}")
+    logging.getLogger("work").warning("row %d", n)
+    if "kept" in globals(): print(n, file=kept, flush=True)
+"""
+USE_OUTPUT = """
+import os, pathlib, shutil
+shutil.rmtree("out", ignore_errors=True)
+import output
+pathlib.Path("out/own").write_text("own")
+for first in 0, 2:
+    with Pool(1) as pool: pool.map(output.work, [first, first + 1])
+print({path.name: path.read_bytes() for path in sorted(pathlib.Path("out").iterdir())})
+"""
+PREPARATIONS = [  # what a module may do when it is imported, after it has made the folder
+    "shutil.rmtree('out'); pathlib.Path('out').mkdir()",
+    "for path in pathlib.Path('out').iterdir(): path.unlink()",
+    "if os.path.exists('out/rows'): remove('out/rows')",
+    "if os.path.exists('out/rows'): os.rename('out/rows', 'out/old')",
+    "with open('out/rows', 'w') as file: file.write('header\\n')",
+    "with open('out/rows', mode='a') as file: file.write('header\\n')",
+    "pathlib.Path('out/rows').write_bytes(b'header\\n')",
+    "shutil.copyfile(os.devnull, 'out/rows')",
+    "pathlib.Path('out/new').write_text('header\\n'); os.replace('out/new', 'out/rows')",
+    "with tempfile.TemporaryDirectory(dir='out') as scratch: pathlib.Path(scratch, 'file').write_text('')",
+    "os.mkdir('out/new'); open('out/new/file', 'x').close(); os.remove('out/new/file'); os.rmdir('out/new')",
+    "with open('out/rows', 'w+') as file: file.write('a\\n'); file.seek(0); assert file.read() == 'a\\n'",
+    "logging.getLogger('work').addHandler(logging.FileHandler('out/log', 'w'))",
+    "kept = open('out/kept', 'a'); print('header', file=kept, flush=True)",
+]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_importing_a_module_again_leaves_the_files_as_forked_workers_do(run, seed):
+    steps = random.Random(seed).sample(PREPARATIONS[1:], len(PREPARATIONS) - 1)
+    steps.sort(key=lambda step: "out/log" in step or "out/kept" in step)  # nothing removes those open files
+    output = OUTPUT.format("\n".join(["os.mkdir('out')", PREPARATIONS[0], *steps]))
+    actual, _ = run("zmesh", USE_OUTPUT, output=output)
+    assert actual == run("fork", USE_OUTPUT, output=output)[0]
+    assert "0\\n1\\n2\\n3\\n" in actual
+
+
+def test_a_module_that_keeps_a_file_open_for_writing_raises_and_leaves_the_file(run):
+    script = """
+import output
+output.kept.write("header"); output.kept.flush()
+with Pool(1) as pool:
+    try: pool.apply(output.work, [1])
+    except Exception as error: print(error)
+print(open("kept").read())
+"""
+    printed, _ = run("zmesh", script, output=OUTPUT.format("kept = open('kept', 'w')"))
+    assert 'Open it where it is written, with the mode "a"' in printed
+    assert printed.endswith("\nheader\n")
+
+
+def test_a_worker_does_all_that_the_program_has_not_done_by_an_import(run, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    script = """
+import cached
+def task():
+    import late
+    return cached.is_own(), open("file").read()
+open("file", "w").close()
+with Pool(1) as pool: print(pool.apply(task))
+"""
+    cached = """
+import os, pathlib
+pathlib.Path("~/.pid").expanduser().write_text(str(os.getpid()))
+def is_own(): return pathlib.Path("~/.pid").expanduser().read_text() == str(os.getpid())
+"""
+    late = "with open('file', 'w') as file: file.write('late')"
+    assert run("zmesh", script, cached=cached, late=late)[0] == "(True, 'late')\n"

@@ -58,9 +58,10 @@ class Inherited(NamedTuple):
         warning_filters.install(filters)
         if not modules:
             return warning_filters.repeating_imports
+        from zmesh._parallel.actors.import_files import keeping_files
         from zmesh._runtime.values.module_inheritance import Heir
 
-        heir = Heir(modules, self.fetch, home, repeated)
+        heir = Heir(modules, self.fetch, home, repeated, keeping_files)
         sys.meta_path.insert(0, heir)
         return heir.importing
 

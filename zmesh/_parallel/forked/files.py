@@ -21,7 +21,7 @@ class OpenFiles:
     def __init__(self) -> None:
         modes = {fd: safety.access_mode(fd) for fd in safety.own_descriptors()}
         self._positions = {fd: _position(fd) for fd, mode in modes.items() if mode == os.O_RDONLY}
-        self._written = {fd for fd, mode in modes.items() if mode == os.O_WRONLY} - _log_descriptors()
+        self._written = {fd for fd, mode in modes.items() if mode == os.O_WRONLY} - log_descriptors()
         self.outputs: list[Any] = []
 
     def take_over(self) -> None:
@@ -65,7 +65,7 @@ def _discard_buffer(file: Any) -> None:
         os.close(real)
 
 
-def _log_descriptors() -> set[int]:
+def log_descriptors() -> set[int]:
     """Return the descriptors of the program's log files, which workers never write to."""
     handlers = [reference() for reference in vars(logging)["_handlerList"]]
     files = [handler.stream for handler in handlers if isinstance(handler, logging.FileHandler)]

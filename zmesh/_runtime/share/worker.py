@@ -56,7 +56,7 @@ class Shared:
         self._has_inputs = False  # whether it keeps files open for reading
         self._has_news = False  # whether it has got a message since those were made current
         self._news = News()
-        self._is_actor = False
+        self._is_actor = self._is_local = False
         self._ticket = 0
         self.confirmed: dict[int, OSError | None] = {}
         self.substitutes: dict[str, str] = {}  # in a snapshot, for a working directory that is not shared
@@ -104,7 +104,7 @@ class Shared:
 
     def join(self, share: Share | None, *, is_local: bool) -> None:
         """Begin to work for a job. `is_local` says that its program runs on this machine."""
-        self.share = share if self._has_view or is_local else None
+        self.share, self._is_local = share if self._has_view or is_local else None, is_local
         self._fence_hidden()
 
     def use_own(self, share: Share) -> None:
@@ -273,6 +273,10 @@ class Shared:
         if any(is_below(path, here) for here in self.view.moved.values()):
             return True
         return self.share is not None and self.share.contains(path) and self.locate(path) == path
+
+    def is_seen_by_program(self, path: str) -> bool:
+        """Return whether an absolute path is one of the user's, and not of this host alone or of a hidden cache."""
+        return self.contains(path) or (self._is_local and not path.startswith(os.path.expanduser("~/.")))
 
     def locate(self, path: str) -> str:
         """Return where this host has a path of the program's machine. It differs only on a host with limits."""

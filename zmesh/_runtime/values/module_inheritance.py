@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from zmesh._base.checksums import checksum_of
+from zmesh._base.user_modules import is_user_file
 from zmesh._runtime.program.warning_filters import repeating_imports
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.module_state import (
@@ -46,12 +47,18 @@ class Heir:
         home: The driver's home directory.
         repeated: Further modules that the driver has imported, and whose imports the updates must wait for. A value
             may refer to any module of its package, which cannot be imported while another one is half finished.
+        guard: Returns the context in which one of the program's own modules runs.
     """
 
     def __init__(
-        self, modules: dict[str, Any], fetch: Callable[[list[Any]], list[bytes]], home: str, repeated: Collection[str]
+        self,
+        modules: dict[str, Any],
+        fetch: Callable[[list[Any]], list[bytes]],
+        home: str,
+        repeated: Collection[str],
+        guard: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
-        self._pending, self._fetch, self._repeated = modules, fetch, repeated
+        self._pending, self._fetch, self._repeated, self._guard = modules, fetch, repeated, guard
         # Directories that correspond have one value.
         self._places = dict.fromkeys({os.path.expanduser("~"), home}, "\0~")
         self._importing: set[int] = set()  # threads
@@ -70,7 +77,8 @@ class Heir:
             with self.importing():
                 # What this module appends to a registry is there already, since the driver has imported it too.
                 lengths = [(registry, len(registry)) for registry in self._lists]
-                spec.loader.exec_module(module)
+                with self._guard() if is_user_file(spec.origin) else contextlib.nullcontext():
+                    spec.loader.exec_module(module)
                 for registry, length in lengths:
                     del registry[length:]
 

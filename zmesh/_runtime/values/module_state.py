@@ -74,6 +74,9 @@ def assign(owner: Any, key: Any, value: Any) -> None:
         parts_of(owner)[key] = value
     elif key in (cells := _cells_of(owner)):
         cells[key].cell_contents = value
+    elif key == "registry" and type(vars(owner).get(key)) is types.MappingProxyType:  # of `singledispatch`
+        for cls in value.keys() - {object}:
+            vars(owner)["register"](cls, value[cls])
     elif not key.endswith("="):
         vars(owner)[key] = value
     elif key[:-1] in owner.__code__.co_varnames[: owner.__code__.co_argcount]:
@@ -141,6 +144,15 @@ class _Pickler(by_value._Pickler):
         create, (code, _, *rest), (attributes, slots), *others = reduced
         namespace = Call(vars, Call(importlib.import_module, function.__globals__["__name__"]))
         return create, (code, namespace, *rest), (attributes, slots | {"__globals__": {}}), *others
+
+
+def _attributes_of_wrapper(wrapper: types.FunctionType) -> dict[str, Any]:
+    """Leave out a library's own methods, such as `register`, whose copies would not share the wrapper's state."""
+    return {
+        name: value
+        for name, value in vars(wrapper).items()
+        if type(value) is not types.FunctionType or value.__globals__ is not wrapper.__globals__
+    }
 
 
 def _new_lock(name: str) -> Any:
@@ -245,7 +257,7 @@ class Recorder:
         """Return the parts of one of the program's functions, or of a library's wrapper around one."""
         if function not in self._functions:
             parts = self._functions.setdefault(function, {})  # it may refer to itself
-            values = parts_of(function) if self._has_own_code(function) else vars(function)
+            values = parts_of(function) if self._has_own_code(function) else _attributes_of_wrapper(function)
             parts |= self._record_all(values, module, DEPTH_MAX - 1)
         return self._functions[function]
 

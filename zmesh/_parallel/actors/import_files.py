@@ -1,0 +1,139 @@
+"""Keeps a worker's import of the program's modules from repeating what the program's import has done to files.
+
+A forked worker imports nothing. Here the import comes later, when an output folder or file may already have results.
+So it does not remove, rename or write to what the program sees. Compiled code and subprocesses are not covered.
+
+An audit hook could not skip these calls, and would slow the worker down for good.
+"""
+
+import builtins
+import contextlib
+import functools
+import io
+import os
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from zmesh._parallel.forked.files import log_descriptors
+from zmesh._runtime.share.settings import is_below
+from zmesh._runtime.share.worker import shared
+from zmesh.exceptions import SerializationError
+
+_thread = threading.local()  # its `repetition` is the current one
+
+
+class _Repetition:
+    """The replacements of the file functions for one import. Each gets the original first."""
+
+    def __init__(self) -> None:
+        self._created: list[str] = []  # this import may change those paths, and what is below them
+        self._discarded: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # {file object: its path}
+
+    def _is_kept(self, path: Any) -> bool:
+        if isinstance(path, int):
+            return False
+        path = os.path.abspath(os.fsdecode(path))
+        return shared.is_seen_by_program(path) and not any(is_below(path, own) for own in self._created)
+
+    def _add(self, path: Any) -> None:
+        self._created.append(os.path.abspath(os.fsdecode(path)))
+
+    def open(self, original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        is_writing = "w" in mode or "x" in mode or ("a" in mode and "+" not in mode)
+        if not is_writing or "opener" in kwargs or not self._is_kept(file):
+            return original(file, mode, *args, **kwargs)
+        if not os.path.isfile(file):
+            self._add(file)
+            return original(file, mode, *args, **kwargs)
+        with tempfile.TemporaryFile() as scratch:
+            opened = original(file, mode, *args, **kwargs, opener=lambda *_: os.dup(scratch.fileno()))
+        self._discarded[opened] = os.path.abspath(os.fsdecode(file))
+        return opened
+
+    def make(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        if not (self._is_kept(path) and os.path.isdir(path)):
+            original(path, *args, **kwargs)
+            self._add(path)
+
+    def remove(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        if not self._is_kept(path):
+            original(path, *args, **kwargs)
+
+    def rename(self, original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
+        if self._is_kept(src):
+            return
+        if not (self._is_kept(dst) and os.path.lexists(dst)):
+            original(src, dst, **kwargs)
+            self._add(dst)
+        elif os.path.isdir(src):
+            shutil.rmtree(src)
+        else:
+            os.remove(src)
+
+    def finish(self) -> None:
+        """Let calls append to the files that the import has left open. Raises like `keeping_files`."""
+        for file, path in list(self._discarded.items()):
+            if file.closed:
+                continue
+            if "a" not in file.mode and file.fileno() not in log_descriptors():
+                text = f"a module keeps {path} open for writing from its import on, which workers cannot share"
+                raise SerializationError(f'{text}. Open it where it is written, with the mode "a"', "module")
+            file.flush()
+            with open(path, "ab") as real:
+                os.dup2(real.fileno(), file.fileno(), inheritable=False)
+
+
+class _Patch:
+    """Stands for a file function. A module may keep it, also in a class, where it must not become a method."""
+
+    def __init__(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, original)
+        self._original, self._replacement = original, replacement
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        repetition = getattr(_thread, "repetition", None)
+        if repetition is None or any(value is not None for name, value in kwargs.items() if name.endswith("dir_fd")):
+            return self._original(*args, **kwargs)
+        return self._replacement(repetition, self._original, *args, **kwargs)
+
+
+_PATCHES = [
+    (vars(module), name, _Patch(getattr(module, name), replacement))
+    for module, names, replacement in (
+        (builtins, ["open"], _Repetition.open),
+        (io, ["open"], _Repetition.open),
+        (os, ["mkdir"], _Repetition.make),
+        (os, ["remove", "unlink", "rmdir"], _Repetition.remove),
+        (os, ["rename", "replace"], _Repetition.rename),
+        (shutil, ["rmtree"], _Repetition.remove),
+    )
+    for name in names
+]
+
+
+@contextlib.contextmanager
+def keeping_files() -> Iterator[None]:
+    """Apply that rule to an import in this thread.
+
+    Raises:
+        SerializationError: The import has kept such a file open, so calls could not write to it as forks would.
+    """
+    if hasattr(_thread, "repetition"):
+        yield
+        return
+    repetition = _thread.repetition = _Repetition()
+    patches = [(space, name, patch) for space, name, patch in _PATCHES if space[name] is patch._original]
+    for space, name, patch in patches:
+        space[name] = patch
+    try:
+        yield
+    finally:
+        del _thread.repetition
+        for space, name, patch in patches:
+            if space[name] is patch:
+                space[name] = patch._original
+    repetition.finish()
