@@ -168,6 +168,17 @@ def test_an_argument_may_hold_what_only_cloudpickle_can_send(holder):
     assert len({digest_of(), digest_of(rate=2), digest_of(inside=2), digest_of(behind=2)}) == 4
 
 
+def test_calling_a_function_with_singledispatch_changes_no_digest():
+    def digest_of(default, is_called=False):
+        space = {"__name__": "__main__"}
+        exec(f"import functools\n@functools.singledispatch\ndef kind(x): return {default}", space)
+        if is_called:
+            space["kind"](1)
+        return digest(eval("lambda: kind", space), str)
+
+    assert digest_of(1) == digest_of(1, is_called=True) != digest_of(2)
+
+
 def test_the_mask_of_an_argument_counts():
     first, same, other = (np.ma.array([1, 2], mask=mask) for mask in ([0, 1], [0, 1], [1, 0]))
     assert digest(first, str) == digest(same, str) != digest(other, str)
