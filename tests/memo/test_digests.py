@@ -179,6 +179,12 @@ def test_calling_a_function_with_singledispatch_changes_no_digest():
     assert digest_of(1) == digest_of(1, is_called=True) != digest_of(2)
 
 
+def test_a_view_of_pointers_counts_by_its_type():
+    first, other = (memoryview(bytes([number] * 8)).cast("P") for number in (1, 2))
+    digests = [digest(eval("lambda: view", {"__name__": "__main__", "view": view}), str) for view in (first, other)]
+    assert digests[0] == digests[1]
+
+
 def test_the_mask_of_an_argument_counts():
     first, same, other = (np.ma.array([1, 2], mask=mask) for mask in ([0, 1], [0, 1], [1, 0]))
     assert digest(first, str) == digest(same, str) != digest(other, str)

@@ -364,7 +364,8 @@ def _parts_of(value: Any) -> dict[str, Any]:
     elif isinstance(value, _SEQUENCES):
         parts = {f"item {index}": item for index, item in enumerate(value)}
     elif isinstance(value, memoryview):
-        parts = {"values": np.asarray(value)}
+        with contextlib.suppress(ValueError):  # it has been released, or holds pointers
+            parts = {"values": np.asarray(value)}
     elif isinstance(value, struct.Struct):
         parts = {"format": value.format}
     elif isinstance(value, types.CodeType):  # as from `compile`

@@ -495,7 +495,12 @@ PREPARATIONS = [  # what a module may do when it is imported, after it has made 
     "pathlib.Path('out/new').write_text('header\\n'); os.replace('out/new', 'out/rows')",
     "with tempfile.TemporaryDirectory(dir='out') as scratch: pathlib.Path(scratch, 'file').write_text('')",
     "os.mkdir('out/new'); open('out/new/file', 'x').close(); os.remove('out/new/file'); os.rmdir('out/new')",
+    "with tempfile.NamedTemporaryFile() as new: pathlib.Path(new.name).write_text('a'); assert new.read() == b'a'",
+    "os.replace(tempfile.mkstemp(dir='out')[1], 'out/empty')",
+    "os.close(os.open('out/lock', os.O_CREAT | os.O_EXCL)); os.unlink('out/lock')",
+    "pathlib.Path('out/latest').unlink(missing_ok=True); os.symlink(os.devnull, 'out/latest')",
     "with open('out/rows', 'w+') as file: file.write('a\\n'); file.seek(0); assert file.read() == 'a\\n'",
+    "assert os.unlink in os.supports_dir_fd",
     "logging.getLogger('work').addHandler(logging.FileHandler('out/log', 'w'))",
     "kept = open('out/kept', 'a'); print('header', file=kept, flush=True)",
 ]
@@ -523,6 +528,42 @@ print(open("kept").read())
     printed, _ = run("zmesh", script, output=OUTPUT.format("kept = open('kept', 'w')"))
     assert 'Open it where it is written, with the mode "a"' in printed
     assert printed.endswith("\nheader\n")
+
+
+def test_calls_write_to_the_file_that_a_module_has_mapped(run):
+    script = """
+import mapped
+for index in range(2):
+    with Pool(1) as pool: pool.apply(mapped.fill, [index])
+print(list(open("values", "rb").read()))
+"""
+    mapped = """
+import numpy
+VALUES = numpy.memmap("values", "u1", "w+", shape=2)
+def fill(index): VALUES[index] = 7; VALUES.flush()
+"""
+    assert run("zmesh", script, mapped=mapped)[0] == "[7, 7]\n"
+
+
+def test_an_import_that_needs_its_removal_says_so_and_leaves_the_file(run):
+    script = """
+import database, traceback
+database.connection.execute("insert into rows values (1)")
+with Pool(1) as pool:
+    try: pool.apply(database.count)
+    except Exception as error: print(*traceback.format_exception(error))
+print(database.count())
+"""
+    database = """
+import pathlib, sqlite3
+pathlib.Path("rows.db").unlink(missing_ok=True)
+connection = sqlite3.connect("rows.db", autocommit=True)
+connection.execute("create table rows (n)")
+def count(): return sqlite3.connect("rows.db").execute("select count(*) from rows").fetchone()
+"""
+    printed, _ = run("zmesh", script, database=database)
+    assert "without removing rows.db. Move that step into a function" in printed
+    assert printed.endswith("(1,)\n")
 
 
 def test_a_worker_does_all_that_the_program_has_not_done_by_an_import(run, tmp_path, monkeypatch):

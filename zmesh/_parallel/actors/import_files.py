@@ -31,6 +31,7 @@ class _Repetition:
 
     def __init__(self) -> None:
         self._created: list[str] = []  # this import may change those paths, and what is below them
+        self.spared: list[str] = []  # what it has tried to remove
         self._discarded: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # {file object: its path}
 
     def _is_kept(self, path: Any) -> bool:
@@ -49,10 +50,24 @@ class _Repetition:
         if not os.path.isfile(file):
             self._add(file)
             return original(file, mode, *args, **kwargs)
+        if "+" in mode and "b" in mode:  # it may be mapped, as by `numpy.memmap`, so it must be the real file
+            return original(file, mode, *args, **kwargs, opener=_open_unchanged)
         with tempfile.TemporaryFile() as scratch:
             opened = original(file, mode, *args, **kwargs, opener=lambda *_: os.dup(scratch.fileno()))
         self._discarded[opened] = os.path.abspath(os.fsdecode(file))
         return opened
+
+    def open_descriptor(self, original: Any, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
+        is_new = flags & os.O_CREAT and (flags & os.O_EXCL or not os.path.lexists(path))
+        descriptor = original(path, flags, *args, **kwargs)
+        if is_new:
+            self._add(path)
+        return descriptor
+
+    def link(self, original: Any, src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
+        if not (self._is_kept(dst) and os.path.islink(dst)):
+            original(src, dst, *args, **kwargs)
+            self._add(dst)
 
     def make(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
         if not (self._is_kept(path) and os.path.isdir(path)):
@@ -62,6 +77,8 @@ class _Repetition:
     def remove(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
         if not self._is_kept(path):
             original(path, *args, **kwargs)
+        elif os.path.lexists(path):
+            self.spared.append(os.fsdecode(path))
 
     def rename(self, original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
         if self._is_kept(src):
@@ -87,6 +104,10 @@ class _Repetition:
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
 
 
+def _open_unchanged(path: str, flags: int) -> int:
+    return os.open(path, flags & ~(os.O_TRUNC | os.O_EXCL))
+
+
 class _Patch:
     """Stands for a file function. A module may keep it, also in a class, where it must not become a method."""
 
@@ -100,12 +121,20 @@ class _Patch:
             return self._original(*args, **kwargs)
         return self._replacement(repetition, self._original, *args, **kwargs)
 
+    def __eq__(self, other: object) -> bool:
+        return self._original == other  # as for `os.unlink in os.supports_dir_fd`
+
+    def __hash__(self) -> int:
+        return hash(self._original)
+
 
 _PATCHES = [
     (vars(module), name, _Patch(getattr(module, name), replacement))
     for module, names, replacement in (
         (builtins, ["open"], _Repetition.open),
         (io, ["open"], _Repetition.open),
+        (os, ["open"], _Repetition.open_descriptor),
+        (os, ["symlink"], _Repetition.link),
         (os, ["mkdir"], _Repetition.make),
         (os, ["remove", "unlink", "rmdir"], _Repetition.remove),
         (os, ["rename", "replace"], _Repetition.rename),
@@ -131,6 +160,11 @@ def keeping_files() -> Iterator[None]:
         space[name] = patch
     try:
         yield
+    except Exception as error:
+        if repetition.spared:
+            text = f"A pool's worker imports this module again, but without removing {repetition.spared[-1]}"
+            error.add_note(f"{text}. Move that step into a function that the program calls")
+        raise
     finally:
         del _thread.repetition
         for space, name, patch in patches:
