@@ -500,6 +500,7 @@ PREPARATIONS = [  # what a module may do when it is imported, after it has made 
     "os.close(os.open('out/lock', os.O_CREAT | os.O_EXCL)); os.unlink('out/lock')",
     "pathlib.Path('out/latest').unlink(missing_ok=True); os.symlink(os.devnull, 'out/latest')",
     "with open('out/rows', 'w+') as file: file.write('a\\n'); file.seek(0); assert file.read() == 'a\\n'",
+    "import sqlite3; sqlite3.connect(':memory:').close()",
     "assert os.unlink in os.supports_dir_fd",
     "logging.getLogger('work').addHandler(logging.FileHandler('out/log', 'w'))",
     "kept = open('out/kept', 'a'); print('header', file=kept, flush=True)",
@@ -558,11 +559,11 @@ print(database.count())
 import pathlib, sqlite3
 pathlib.Path("rows.db").unlink(missing_ok=True)
 connection = sqlite3.connect("rows.db", autocommit=True)
-connection.execute("create table rows (n)")
+connection.execute("create table if not exists rows (n)")
 def count(): return sqlite3.connect("rows.db").execute("select count(*) from rows").fetchone()
 """
     printed, _ = run("zmesh", script, database=database)
-    assert "without removing rows.db. Move that step into a function" in printed
+    assert "rows.db. Move that step into a function" in printed
     assert printed.endswith("(1,)\n")
 
 

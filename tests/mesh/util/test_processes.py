@@ -25,7 +25,7 @@ PROGRAMS = {
                 with count.get_lock():
                     count.value += 1
             totals[index] = 0.1
-            names[index] = mp.current_process().name
+            names[index] = mp.current_process().name, mp.parent_process() is not None
         workers = [mp.Process(target=add, args=[index], name=f"w{index}") for index in range(2)]
         [worker.start() for worker in workers], [worker.join() for worker in workers]
         print(count.value, list(totals), sorted(names.items()), [worker.exitcode for worker in workers])

@@ -3,7 +3,7 @@
 A forked worker imports nothing. Here the import comes later, when an output folder or file may already have results.
 So it does not remove, rename or write to what the program sees. Compiled code and subprocesses are not covered.
 
-An audit hook could not skip these calls, and would slow the worker down for good.
+The file functions are wrapped, because an audit hook cannot skip a call, and slows its process down for good.
 """
 
 import builtins
@@ -12,6 +12,7 @@ import functools
 import io
 import os
 import shutil
+import sys
 import tempfile
 import threading
 import weakref
@@ -78,7 +79,9 @@ class _Repetition:
         if not self._is_kept(path):
             original(path, *args, **kwargs)
         elif os.path.lexists(path):
-            self.spared.append(os.fsdecode(path))
+            if not self.spared:
+                sys.addaudithook(_refuse_spared_database)
+            self.spared.append(os.path.abspath(os.fsdecode(path)))
 
     def rename(self, original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
         if self._is_kept(src):
@@ -102,6 +105,14 @@ class _Repetition:
             file.flush()
             with open(path, "ab") as real:
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
+
+
+def _refuse_spared_database(event: str, args: tuple[Any, ...]) -> None:
+    """Keep an import from filling a database a second time, since it expects an empty one."""
+    if event == "sqlite3.connect" and (repetition := getattr(_thread, "repetition", None)):
+        path = os.path.abspath(os.fsdecode(args[0]))
+        if any(is_below(path, spared) for spared in repetition.spared):
+            raise SerializationError(f"a module removes and creates {path} when it is imported", "module")
 
 
 def _open_unchanged(path: str, flags: int) -> int:
