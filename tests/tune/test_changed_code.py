@@ -1,6 +1,7 @@
 """A search resumes by name only with the same code and data."""
 
 import contextlib
+import sqlite3
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -84,6 +85,19 @@ def test_an_edit_is_refused_unless_it_is_a_comment(search, expression):
             search(define(expression, *edit), space)
     results = search(define(expression, "\n", "  # a comment\n\n"), space)
     assert (len(results), results.errors) == (3, [])
+
+
+def test_a_search_without_digests_is_checked_from_its_next_run_on(search, tmp_path):
+    space = {"x": tune.grid_search([1, 2, 3])}
+    search(define("train"), space)
+    with contextlib.closing(sqlite3.connect(tmp_path / "search/study.db", autocommit=True)) as connection:
+        assert connection.execute("delete from study where key = 'digests'").rowcount == 1
+    config = tune.RunConfig(name="search", storage_path=tmp_path, callbacks=[Interrupt()], verbose=0)
+    with pytest.raises(KeyboardInterrupt):
+        tune.Tuner(define("train"), param_space=space, run_config=config).fit()
+    with pytest.raises(ConfigError, match="differs from this one in its code"):
+        search(define("train", "* 2", "* 3"), space)
+    assert len(search(define("train"), space)) == 3
 
 
 DATA = {

@@ -363,6 +363,8 @@ class Tuner:
         study = Study(self._rules, prefix, name)
         if "prefix" in metadata:
             self._check_same_experiment(db, name, metadata)
+            if metadata["digests"] is None and self._resumes is None:  # later runs are compared with this one
+                db.set_metadata(digests=self._digests())
             self._resume_study(db, study, metadata)
         else:
             self._save_new_experiment(db, name, prefix)
