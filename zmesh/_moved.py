@@ -92,14 +92,17 @@ _MOVED_BACK = {new: old for old, new in _MOVED_SINCE_0_5.items()}
 
 # {"module:old name": "module:current name"}, for a class or function that was renamed or has left its module.
 # Both modules have their current paths.
-RENAMED = {
+_RENAMED_SINCE_0_5 = {  # cache keys keep the old names of these, unless `_memo/names.txt` has others
+    "zmesh.data._engine.formats.table_formats:_scan_delta": "zmesh.data._engine.operators.stored_plans:_scan_delta",
+    "zmesh.data._engine.formats.table_formats:_source": "zmesh.data._engine.operators.stored_plans:_source",
+}
+_RENAMED_BACK = {new: old for old, new in _RENAMED_SINCE_0_5.items()}
+RENAMED = _RENAMED_SINCE_0_5 | {
     "zmesh._options.arguments:Takes": "zmesh._options.arguments:CallSignature",
     "zmesh._runtime.values.by_value:_make_class": "zmesh._runtime.values.classes:make_class",
     "zmesh._runtime.values.by_value:_make_lazy": "zmesh._runtime.values.reducers:make_cached_property",
     "zmesh._runtime.values.by_value:_open_temporary": "zmesh._runtime.values.reducers:open_temporary",
     "zmesh.data._engine.execution.report:SourceWarnings": "zmesh.data._engine.operators.stored_plans:SourceWarnings",
-    "zmesh.data._engine.formats.table_formats:_scan_delta": "zmesh.data._engine.operators.stored_plans:_scan_delta",
-    "zmesh.data._engine.formats.table_formats:_source": "zmesh.data._engine.operators.stored_plans:_source",
     "zmesh.data._engine.operators.exchange:finish_aggregates": (
         "zmesh.data._engine.operators.stored_plans:finish_aggregates"
     ),
@@ -147,6 +150,13 @@ def current_name(module: str, name: str) -> tuple[str, str]:
 def hashed_path(module: str) -> str:
     """Return the path by which cache keys name a module: the one that it had in 0.5.0, or when it was added."""
     return _follow(_MOVED_BACK, module)
+
+
+def hashed_name(module: str, name: str) -> str:
+    """Like `hashed_path`, for a class or function. Return "module:name"."""
+    path = f"{module}:{name}"
+    module, _, name = _RENAMED_BACK.get(path, path).partition(":")
+    return f"{hashed_path(module)}:{name}"
 
 
 def _follow(moves: dict[str, str], module: str) -> str:

@@ -10,7 +10,7 @@ import types
 from pathlib import Path
 
 from zmesh import stored
-from zmesh._moved import current_name, hashed_path
+from zmesh._moved import current_name, hashed_name
 
 
 def is_own(definition: type | types.FunctionType) -> bool:
@@ -27,7 +27,7 @@ def path_of(definition: type | types.FunctionType) -> tuple[str, str]:
         return module, name
     if listed := _listed_paths().get((module, name)):
         return listed
-    return "zmesh", stored.stable_name(definition) or f"{hashed_path(module)}:{name}"
+    return "zmesh", stored.stable_name(definition) or hashed_name(module, name)
 
 
 @functools.cache
@@ -39,6 +39,6 @@ def _listed_paths() -> dict[tuple[str, str], tuple[str, str]]:
             modules, *names = line.split()
             module, _, hashed_module = modules.partition("=")
             for entry in names:
-                name, _, hashed_name = entry.partition("=")
-                paths[current_name(module, name)] = hashed_module or module, hashed_name or name
+                name, _, hashed = entry.partition("=")
+                paths[current_name(module, name)] = hashed_module or module, hashed or name
     return paths
