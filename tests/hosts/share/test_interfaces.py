@@ -186,3 +186,23 @@ def test_a_pool_writes_to_an_inherited_memmap_only_in_a_shared_directory(lab):
             pool.map(clear, range(8))
     """
     finish(lab.program(program))
+
+
+def test_a_pools_import_of_a_module_leaves_its_earlier_output(lab):
+    module = """
+import pathlib, shutil
+shutil.rmtree("out", ignore_errors=True)
+pathlib.Path("out").mkdir()
+pathlib.Path("out/rows").write_text("header")
+def work(row):
+    with open("out/rows", "a") as file: file.write(row)
+"""
+    program = """
+        import output
+        from zmesh.util.multiprocessing import Pool
+        for row in "12":
+            with Pool(1) as pool:
+                pool.apply(output.work, [row])
+        assert read("out/rows") == "header12"
+    """
+    finish(lab.program(program, before=f"cat >output.py <<'END'{module}END\npython main.py || exit"))
