@@ -133,6 +133,7 @@ def test_the_fields_of_a_record_count(kinds, body, values):
         "def V(): return V.rate\nV.rate = X",
         "def helper(): pass\nhelper.rate = X\ndef V(): return helper.rate",
         "@functools.singledispatch\ndef V(x): pass\nV.register(int, lambda x: X)",
+        "@functools.singledispatch\ndef f(x): pass\nV = functools.wraps(f)((lambda rate: lambda x: rate * f(x))(X))",
         "class V:\n @functools.singledispatchmethod\n def method(self, x): return X",
         "class V:\n @functools.cache\n def __call__(self): return X",
         "class V: __call__ = functools.partialmethod(print, X)",
@@ -166,6 +167,14 @@ def test_an_argument_may_hold_what_only_cloudpickle_can_send(holder):
 
     assert digest_of() == digest_of()
     assert len({digest_of(), digest_of(rate=2), digest_of(inside=2), digest_of(behind=2)}) == 4
+
+
+def test_such_an_argument_keeps_the_state_of_its_base_class():
+    space = {"__name__": "__main__"}
+    exec("class Tags(set): pass", space)
+    first, other = space["Tags"]({1}), space["Tags"]({2})
+    first.views = other.views = [types.MappingProxyType({})]
+    assert digest(first, str) != digest(other, str)
 
 
 def test_calling_a_function_with_singledispatch_changes_no_digest():

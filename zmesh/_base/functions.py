@@ -53,3 +53,8 @@ def code_objects(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from code_objects(constant)
+
+
+def is_singledispatch(function: FunctionType) -> bool:
+    """Return whether `singledispatch` has made this function. A wrapper around one only has its attributes."""
+    return function.__globals__.get("__name__") == "functools" and "registry" in vars(function)

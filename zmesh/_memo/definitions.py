@@ -15,7 +15,6 @@ from zmesh._base.functions import CO_VARKEYWORDS, code_objects
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values.code_names import resolve_lazy_imports
 
-REGISTRY = "the registry"  # the part of a function with `singledispatch`
 _EXCEPT_CLAUSES = [  # the operations with which `except Error`, `except*` and a bare `except` begin
     bytes(dis.opmap[name] for name in names)
     for names in (["CHECK_EXC_MATCH"], ["CHECK_EG_MATCH"], ["PUSH_EXC_INFO", "POP_TOP"])
@@ -69,7 +68,7 @@ def rest_of_function(function: types.FunctionType) -> dict[str, Any]:
     if isinstance(text, str) and any(one.opname == "LOAD_CONST" and one.argval == text for one in dis.Bytecode(code)):
         rest["the docstring"] = text  # an equal constant shares its place
     if isinstance(registry := vars(function).get("registry"), types.MappingProxyType):  # of `singledispatch`
-        rest[REGISTRY] = registry
+        rest["the registry"] = registry
     return rest
 
 

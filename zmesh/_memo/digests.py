@@ -23,10 +23,10 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._base.bounded import BoundedDict
-from zmesh._base.functions import closure_of
+from zmesh._base.functions import closure_of, is_singledispatch
 from zmesh._base.generators import is_global_generator
 from zmesh._base.user_modules import ANNOTATORS, is_user_module
-from zmesh._memo.definitions import REGISTRY, code_of, globals_of, rest_of_class, rest_of_function
+from zmesh._memo.definitions import code_of, globals_of, rest_of_class, rest_of_function
 from zmesh._memo.imports import imported_code
 from zmesh._memo.keys import ALWAYS_CHANGED, Digest, file_stamp, files_of, have_changed
 from zmesh._memo.names import is_own, path_of
@@ -115,7 +115,8 @@ def _check_of(thing: Any, of_ref: Callable[[ObjectRef[Any]], str], *, as_loaded:
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
     hasher = _Hasher(this_pass, visited)
     found: str = hasher.hash(value)
-    return found if hasher._is_complete else hasher._of_unhashable(value) or found
+    rest = "" if hasher._is_complete else hasher._of_unhashable(value)
+    return hasher._part((found, rest)) if rest else found
 
 
 class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
@@ -259,8 +260,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         used = None
         if is_user_module(function.__module__):
             variables = globals_of(function) | rest_of_function(function)
-            if REGISTRY in variables:
-                captured.clear()  # it has only that registry, and a cache that each call may change
+            if is_singledispatch(function):
+                captured.clear()  # it has only the registry, and a cache that each call may change
             imports = imported_code(function, self._pass.files, as_loaded=self._pass.as_loaded)
             self._pass.uses_modules |= bool(imports) or any("." in name for name in variables)
             used = self._attributes(variables | {f"import {name}": code for name, code in imports.items()})

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from zmesh._base.checksums import checksum_of
+from zmesh._base.functions import is_singledispatch
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import ANNOTATORS, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
@@ -74,7 +75,7 @@ def assign(owner: Any, key: Any, value: Any) -> None:
         parts_of(owner)[key] = value
     elif key in (cells := _cells_of(owner)):
         cells[key].cell_contents = value
-    elif key == "registry" and type(vars(owner).get(key)) is types.MappingProxyType:  # of `singledispatch`
+    elif key == "registry" and is_singledispatch(owner):
         for cls in value.keys() - {object}:
             vars(owner)["register"](cls, value[cls])
     elif not key.endswith("="):
