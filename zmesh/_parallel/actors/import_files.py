@@ -9,10 +9,10 @@ The file functions are wrapped, because an audit hook cannot skip a call, and sl
 import builtins
 import contextlib
 import functools
+import importlib.util
 import io
 import os
 import shutil
-import sys
 import tempfile
 import threading
 import weakref
@@ -79,8 +79,6 @@ class _Repetition:
         if not self._is_kept(path):
             original(path, *args, **kwargs)
         elif os.path.lexists(path):
-            if not self.spared:
-                sys.addaudithook(_refuse_spared_database)
             self.spared.append(os.path.abspath(os.fsdecode(path)))
 
     def rename(self, original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
@@ -94,6 +92,12 @@ class _Repetition:
         else:
             os.remove(src)
 
+    def connect(self, original: Any, database: Any, *args: Any, **kwargs: Any) -> Any:
+        path = os.path.abspath(os.fsdecode(database))
+        if any(is_below(path, spared) for spared in self.spared):  # the import would fill it a second time
+            raise SerializationError(f"a module removes and creates {path} when it is imported", "module")
+        return original(database, *args, **kwargs)
+
     def finish(self) -> None:
         """Let calls append to the files that the import has left open. Raises like `keeping_files`."""
         for file, path in list(self._discarded.items()):
@@ -105,14 +109,6 @@ class _Repetition:
             file.flush()
             with open(path, "ab") as real:
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
-
-
-def _refuse_spared_database(event: str, args: tuple[Any, ...]) -> None:
-    """Keep an import from filling a database a second time, since it expects an empty one."""
-    if event == "sqlite3.connect" and (repetition := getattr(_thread, "repetition", None)):
-        path = os.path.abspath(os.fsdecode(args[0]))
-        if any(is_below(path, spared) for spared in repetition.spared):
-            raise SerializationError(f"a module removes and creates {path} when it is imported", "module")
 
 
 def _open_unchanged(path: str, flags: int) -> int:
@@ -139,18 +135,21 @@ class _Patch:
         return hash(self._original)
 
 
+_SQLITE = ("sqlite3", "sqlite3.dbapi2") if importlib.util.find_spec("_sqlite3") else ()  # a build may lack it
+_REPLACEMENTS: list[tuple[Any, list[str], Callable[..., Any]]] = [
+    (builtins, ["open"], _Repetition.open),
+    (io, ["open"], _Repetition.open),
+    (os, ["open"], _Repetition.open_descriptor),
+    (os, ["symlink"], _Repetition.link),
+    (os, ["mkdir"], _Repetition.make),
+    (os, ["remove", "unlink", "rmdir"], _Repetition.remove),
+    (os, ["rename", "replace"], _Repetition.rename),
+    (shutil, ["rmtree"], _Repetition.remove),
+    *((importlib.import_module(name), ["connect"], _Repetition.connect) for name in _SQLITE),
+]
 _PATCHES = [
     (vars(module), name, _Patch(getattr(module, name), replacement))
-    for module, names, replacement in (
-        (builtins, ["open"], _Repetition.open),
-        (io, ["open"], _Repetition.open),
-        (os, ["open"], _Repetition.open_descriptor),
-        (os, ["symlink"], _Repetition.link),
-        (os, ["mkdir"], _Repetition.make),
-        (os, ["remove", "unlink", "rmdir"], _Repetition.remove),
-        (os, ["rename", "replace"], _Repetition.rename),
-        (shutil, ["rmtree"], _Repetition.remove),
-    )
+    for module, names, replacement in _REPLACEMENTS
     for name in names
 ]
 
