@@ -473,6 +473,7 @@ def work(n):
     Files.delete(pathlib.Path(f"out/{{n}}").touch() or f"out/{{n}}")
     logging.getLogger("work").warning("row %d", n)
     if "kept" in globals(): print(n, file=kept, flush=True)
+    if "both" in globals(): both.seek(0); print(len(both.read()), file=both, flush=True)
 """
 USE_OUTPUT = """
 import os, pathlib, shutil
@@ -490,6 +491,8 @@ PREPARATIONS = [  # what a module may do when it is imported, after it has made 
     "if os.path.exists('out/rows'): os.rename('out/rows', 'out/old')",
     "with open('out/rows', 'w') as file: file.write('header\\n')",
     "with open('out/rows', mode='a') as file: file.write('header\\n')",
+    "with open('out/rows', 'a+') as file: file.write('a\\n'); file.seek(0); assert file.read().endswith('a\\n')",
+    "with open('out/rows', 'ab+') as file: file.write(b'b\\n'); file.seek(0); assert file.read() != b''",
     "pathlib.Path('out/rows').write_bytes(b'header\\n')",
     "shutil.copyfile(os.devnull, 'out/rows')",
     "pathlib.Path('out/new').write_text('header\\n'); os.replace('out/new', 'out/rows')",
@@ -504,6 +507,7 @@ PREPARATIONS = [  # what a module may do when it is imported, after it has made 
     "assert os.unlink in os.supports_dir_fd",
     "logging.getLogger('work').addHandler(logging.FileHandler('out/log', 'w'))",
     "kept = open('out/kept', 'a'); print('header', file=kept, flush=True)",
+    "both = open('out/kept too', 'a+'); print('header', file=both, flush=True)",
 ]
 
 
@@ -565,6 +569,39 @@ def count(): return sqlite3.connect("rows.db").execute("select count(*) from row
     printed, _ = run("zmesh", script, database=database)
     assert "rows.db. Move that step into a function" in printed
     assert printed.endswith("(1,)\n")
+
+
+COMMANDS = ["os.system(@)", "subprocess.run(@, shell=True)", "subprocess.run(['sh', '-c', @])", "os.popen(@).read()"]
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_an_import_may_start_a_command_unless_it_has_removed_a_file(run, command):
+    script = """
+import harmless, refilling
+for module in harmless, refilling:
+    with Pool(1) as pool:
+        try: print(pool.apply(module.read))
+        except Exception as error: print(error, *error.__notes__)
+print(refilling.read())
+"""
+    module = "import os, pathlib, subprocess\n{}\n{}\ndef read(): return open('rows').read().split()"
+    harmless = module.format("", command.replace("@", "'true'"))
+    refilling = module.format("pathlib.Path('rows').unlink(True)", command.replace("@", "'echo a >>rows'"))
+    printed, _ = run("zmesh", script, harmless=harmless, refilling=refilling)
+    assert "rows. Move that step into a function" in printed
+    assert printed.splitlines()[0] == printed.splitlines()[-1] == "['a']"
+
+
+def test_files_are_kept_on_a_python_without_sqlite(run):
+    script = """
+sys.modules["_sqlite3"] = None
+import os
+from zmesh._parallel.actors import import_files
+import_files.shared.is_seen_by_program = lambda path: True
+with import_files.keeping_files(): os.remove("script.py")
+print(os.path.exists("script.py"))
+"""
+    assert run("fork", script)[0] == "True\n"
 
 
 def test_a_worker_does_all_that_the_program_has_not_done_by_an_import(run, tmp_path, monkeypatch):

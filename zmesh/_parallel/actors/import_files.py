@@ -1,7 +1,8 @@
 """Keeps a worker's import of the program's modules from repeating what the program's import has done to files.
 
 A forked worker imports nothing. Here the import comes later, when an output folder or file may already have results.
-So it does not remove, rename or write to what the program sees. Compiled code and subprocesses are not covered.
+So it does not remove, rename or write to what the program sees. Compiled code and commands cannot be kept from writing.
+After a skipped removal they would fill the file a second time, so a command or a connection to SQLite then raises.
 
 The file functions are wrapped, because an audit hook cannot skip a call, and slows its process down for good.
 """
@@ -13,6 +14,7 @@ import importlib.util
 import io
 import os
 import shutil
+import subprocess
 import tempfile
 import threading
 import weakref
@@ -45,15 +47,17 @@ class _Repetition:
         self._created.append(os.path.abspath(os.fsdecode(path)))
 
     def open(self, original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        is_writing = "w" in mode or "x" in mode or ("a" in mode and "+" not in mode)
-        if not is_writing or "opener" in kwargs or not self._is_kept(file):
+        if "r" in mode or "opener" in kwargs or not self._is_kept(file):
             return original(file, mode, *args, **kwargs)
         if not os.path.isfile(file):
             self._add(file)
             return original(file, mode, *args, **kwargs)
-        if "+" in mode and "b" in mode:  # it may be mapped, as by `numpy.memmap`, so it must be the real file
+        if "+" in mode and "b" in mode and "a" not in mode:  # it may be mapped, as by `numpy.memmap`
             return original(file, mode, *args, **kwargs, opener=_open_unchanged)
-        with tempfile.TemporaryFile() as scratch:
+        with tempfile.TemporaryFile(buffering=0) as scratch:
+            if "a" in mode and "+" in mode:  # it may be read
+                with original(file, "rb") as real:
+                    shutil.copyfileobj(real, scratch)
             opened = original(file, mode, *args, **kwargs, opener=lambda *_: os.dup(scratch.fileno()))
         self._discarded[opened] = os.path.abspath(os.fsdecode(file))
         return opened
@@ -98,6 +102,12 @@ class _Repetition:
             raise SerializationError(f"a module removes and creates {path} when it is imported", "module")
         return original(database, *args, **kwargs)
 
+    def start_command(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        if self.spared:
+            text = f"a module removes {self.spared[-1]} and then starts a command when it is imported"
+            raise SerializationError(text, "module")
+        return original(*args, **kwargs)
+
     def finish(self) -> None:
         """Let calls append to the files that the import has left open. Raises like `keeping_files`."""
         for file, path in list(self._discarded.items()):
@@ -107,7 +117,8 @@ class _Repetition:
                 text = f"a module keeps {path} open for writing from its import on, which workers cannot share"
                 raise SerializationError(f'{text}. Open it where it is written, with the mode "a"', "module")
             file.flush()
-            with open(path, "ab") as real:
+            with open(path, "a+b" if "+" in file.mode else "ab") as real:
+                real.raw.seek(os.lseek(file.fileno(), 0, os.SEEK_CUR))
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
 
 
@@ -145,6 +156,8 @@ _REPLACEMENTS: list[tuple[Any, list[str], Callable[..., Any]]] = [
     (os, ["remove", "unlink", "rmdir"], _Repetition.remove),
     (os, ["rename", "replace"], _Repetition.rename),
     (shutil, ["rmtree"], _Repetition.remove),
+    (os, ["system", "posix_spawn"], _Repetition.start_command),
+    (subprocess, ["_fork_exec"], _Repetition.start_command),
     *((importlib.import_module(name), ["connect"], _Repetition.connect) for name in _SQLITE),
 ]
 _PATCHES = [
