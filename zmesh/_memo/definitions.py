@@ -11,7 +11,7 @@ import types
 from collections.abc import Mapping
 from typing import Any
 
-from zmesh._base.functions import CO_VARKEYWORDS, code_objects
+from zmesh._base.functions import CO_VARKEYWORDS, code_objects, is_singledispatch
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values.code_names import resolve_lazy_imports
 
@@ -67,8 +67,8 @@ def rest_of_function(function: types.FunctionType) -> dict[str, Any]:
     text = function.__doc__
     if isinstance(text, str) and any(one.opname == "LOAD_CONST" and one.argval == text for one in dis.Bytecode(code)):
         rest["the docstring"] = text  # an equal constant shares its place
-    if isinstance(registry := vars(function).get("registry"), types.MappingProxyType):  # of `singledispatch`
-        rest["the registry"] = registry
+    if is_singledispatch(function):
+        rest["the registry"] = vars(function)["registry"]
     return rest
 
 

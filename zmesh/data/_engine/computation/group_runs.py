@@ -29,6 +29,11 @@ class GroupRun:
     table: Table
     places: Sequence[int]
 
+    @classmethod
+    def of_one(cls, table: Table) -> "GroupRun":
+        """Return a table as the input of one call."""
+        return cls(table, (0, len(table)))
+
     def __len__(self) -> int:
         return len(self.table)
 

@@ -332,7 +332,7 @@ class BatchStep(UdfStep):
         batches = filter(len, rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file))
         if self.gate is None:
             return self._apply_to_batches(batches, task)
-        return self._apply_to_batches(self._groups(map(_as_run, batches)), task)
+        return self._apply_to_batches(self._groups(map(GroupRun.of_one, batches)), task)
 
     def _apply_to_batches(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         inputs: deque[BatchInput] = deque()
@@ -358,11 +358,6 @@ class BatchStep(UdfStep):
             writable=self.writable,
             packs_tensors=vars(owner).get("_takes_packed_tensors", False),  # a user's subclass does not inherit it
         )
-
-
-def _as_run(table: Table) -> GroupRun:
-    """Return a table as the input of one call."""
-    return GroupRun(table, (0, len(table)))
 
 
 def is_callable_class(function: Any) -> bool:

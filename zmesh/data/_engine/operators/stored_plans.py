@@ -16,7 +16,7 @@ class SourceWarnings:
 
 def split_groups(keys: Sequence[str], *tables: Table) -> list[GroupRun]:
     """Return a run for each group."""
-    return [GroupRun(table, (0, len(table))) for table in grouping.split_by_key(concat_tables(tables), keys)]
+    return [GroupRun.of_one(table) for table in grouping.split_by_key(concat_tables(tables), keys)]
 
 
 def _source(name: str, scan: Any, files: Sequence[Any], *rest: Any, **options: Any) -> Any:
