@@ -19,6 +19,7 @@ from zmesh._parallel.actors.worker import value_of
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values.main_module import PLAIN
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._private_api import private_api
 
@@ -123,10 +124,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def submit(self, func: Any, callback: Callable[[Any], Any] | None = None) -> "Future[Any]":
         """Send a batch of calls to a worker."""
         assert self._workers is not None, "configured"
-        func.items = [
-            (function, tuple(map(self._share, args)), {name: self._share(arg) for name, arg in kwargs.items()})
-            for function, args, kwargs in func.items
-        ]
+        func.items = _with_arguments(func.items, self._share)
         total, sent = getattr(self.parallel, "n_tasks", None), getattr(self.parallel, "n_dispatched_tasks", 0)
         self._workers._settings.held_back = None if total is None else max(0, total - sent) // max(1, len(func.items))
         future = self._workers.submit(joblib_batch, ByReference(func))
@@ -194,12 +192,22 @@ def _size(value: Any) -> int:
     return max(sys.getsizeof(value), *(getattr(buffer, "nbytes", 0) for buffer in (value, data)))
 
 
+def _with_arguments(calls: list[Any], convert: Callable[[Any], Any]) -> list[Any]:
+    """Return calls with converted arguments. `convert` must leave numbers and strings as they are."""
+    is_plain = frozenset(PLAIN).issuperset
+    converted = []
+    for call in calls:
+        function, args, kwargs = call
+        if not kwargs and type(args) is tuple and is_plain(map(type, args)):
+            converted.append(call)
+        else:
+            converted.append((function, tuple(map(convert, args)), {name: convert(kwargs[name]) for name in kwargs}))
+    return converted
+
+
 def joblib_batch(batch: Any) -> tuple[Any, float]:
     """Run a batch in a worker. Return the results, and the seconds that it took."""
     started_s = monotonic()
     register()  # its calls may name the backend, too
-    batch.items = [
-        (function, tuple(map(value_of, args)), {name: value_of(arg) for name, arg in kwargs.items()})
-        for function, args, kwargs in batch.items
-    ]
+    batch.items = _with_arguments(batch.items, value_of)
     return batch(), monotonic() - started_s
