@@ -44,6 +44,7 @@ class Project:
         for name in "ab":
             (top / name).mkdir()
             variables = {"HOME": top / name, "XDG_RUNTIME_DIR": "/run", "PATH": os.environ["PATH"]}
+            variables["TMPDIR"] = "/run"  # the laptop would take a host's entries in /tmp for its own, and fence them
             variables |= shared | recorder_variables() | host_variables
             mounts = f"for path in {top}/laptop /run /dev/shm; do mount -t tmpfs -o mode=700 none $path; done"
             enter = [
