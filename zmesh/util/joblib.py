@@ -19,7 +19,6 @@ from zmesh._parallel.actors.worker import value_of
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values.main_module import PLAIN
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._private_api import private_api
 
@@ -34,6 +33,7 @@ __all__ = ["register", "register_ray"]
 SHARED_BYTES = 64 * 1024  # an array or table of this size is put once, for all calls that take it
 IDLE_S = 30.0  # in a mesh with pools, idle workers exit after this time, because they keep hosts from being stopped
 _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
+_SCALARS = frozenset((bool, int, float, str, type(None)))
 
 # The warm workers of the last `Parallel`: {configuration: (executor, its initializer and arguments)}.
 _idle_executors: dict[tuple[Any, ...], tuple[Executor, tuple[Any, ...]]] = {}
@@ -194,11 +194,10 @@ def _size(value: Any) -> int:
 
 def _with_arguments(calls: list[Any], convert: Callable[[Any], Any]) -> list[Any]:
     """Return calls with converted arguments. `convert` must leave numbers and strings as they are."""
-    is_plain = frozenset(PLAIN).issuperset
     converted = []
     for call in calls:
         function, args, kwargs = call
-        if not kwargs and type(args) is tuple and is_plain(map(type, args)):
+        if not kwargs and type(args) is tuple and _SCALARS.issuperset(map(type, args)):
             converted.append(call)
         else:
             converted.append((function, tuple(map(convert, args)), {name: convert(kwargs[name]) for name in kwargs}))

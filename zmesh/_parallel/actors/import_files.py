@@ -118,7 +118,7 @@ class _Repetition:
                 raise SerializationError(f'{text}. Open it where it is written, with the mode "a"', "module")
             file.flush()
             with open(path, "a+b" if "+" in file.mode else "ab") as real:
-                real.raw.seek(os.lseek(file.fileno(), 0, os.SEEK_CUR))
+                real.seek(os.lseek(file.fileno(), 0, os.SEEK_CUR))
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
 
 
