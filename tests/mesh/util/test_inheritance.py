@@ -550,6 +550,25 @@ def fill(index): VALUES[index] = 7; VALUES.flush()
     assert run("zmesh", script, mapped=mapped)[0] == "[7, 7]\n"
 
 
+@pytest.mark.parametrize("buffering", [-1, 0])
+def test_calls_write_to_a_file_that_a_module_has_opened_for_appending_and_mapped(run, buffering):
+    script = """
+open("values", "wb").close()
+import mapped
+for index in range(2):
+    with Pool(1) as pool: pool.apply(mapped.fill, [index])
+print(list(open("values", "rb").read()))
+"""
+    mapped = f"""
+import mmap
+file = open("values", "a+b", {buffering})
+file.write(bytes(2)); file.flush()
+VALUES = mmap.mmap(file.fileno(), 2)
+def fill(index): VALUES[index] = 7; VALUES.flush(); file.write(b"\\1"); file.flush()
+"""
+    assert run("zmesh", script, mapped=mapped)[0] == run("fork", script, mapped=mapped)[0] == "[7, 7, 1, 1]\n"
+
+
 def test_an_import_that_needs_its_removal_says_so_and_leaves_the_file(run):
     script = """
 import database, traceback

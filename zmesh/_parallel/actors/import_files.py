@@ -52,7 +52,9 @@ class _Repetition:
         if not os.path.isfile(file):
             self._add(file)
             return original(file, mode, *args, **kwargs)
-        if "+" in mode and "b" in mode and "a" not in mode:  # it may be mapped, as by `numpy.memmap`
+        if "+" in mode and "b" in mode:  # it may be mapped, as by `numpy.memmap`, so it must be the real file
+            if "a" in mode:
+                return _open_unappended(file, *args, **kwargs)
             return original(file, mode, *args, **kwargs, opener=_open_unchanged)
         with tempfile.TemporaryFile(buffering=0) as scratch:
             if "a" in mode and "+" in mode:  # it may be read
@@ -120,6 +122,18 @@ class _Repetition:
             with open(path, "a+b" if "+" in file.mode else "ab") as real:
                 real.seek(os.lseek(file.fileno(), 0, os.SEEK_CUR))
                 os.dup2(real.fileno(), file.fileno(), inheritable=False)
+
+
+class _Unappended(io.FileIO):
+    """A real file that drops what an import appends to it."""
+
+    def write(self, data: Any, /) -> int:
+        return memoryview(data).nbytes if hasattr(_thread, "repetition") else super().write(data)
+
+
+def _open_unappended(path: Any, buffering: int = -1, *_: Any, **__: Any) -> Any:
+    raw = _Unappended(os.fspath(path), "a+b")
+    return io.BufferedRandom(raw) if buffering else raw
 
 
 def _open_unchanged(path: str, flags: int) -> int:
