@@ -504,6 +504,7 @@ PREPARATIONS = [  # what a module may do when it is imported, after it has made 
     "pathlib.Path('out/latest').unlink(missing_ok=True); os.symlink(os.devnull, 'out/latest')",
     "with open('out/rows', 'w+') as file: file.write('a\\n'); file.seek(0); assert file.read() == 'a\\n'",
     "import sqlite3; sqlite3.connect(':memory:').close()",
+    "if os.path.exists('out/rows'): os.truncate('out/rows', 0)",
     "assert os.unlink in os.supports_dir_fd",
     "logging.getLogger('work').addHandler(logging.FileHandler('out/log', 'w'))",
     "kept = open('out/kept', 'a'); print('header', file=kept, flush=True)",
@@ -609,6 +610,81 @@ print(refilling.read())
     printed, _ = run("zmesh", script, harmless=harmless, refilling=refilling)
     assert "rows. Move that step into a function" in printed
     assert printed.splitlines()[0] == printed.splitlines()[-1] == "['a']"
+
+
+EMPTYINGS = [
+    "open(@, 'w').close()",
+    "open(@, 'wb').write(b'')",
+    "open(@, 'a').close(); os.truncate(@, 0)",
+    "open(@, 'a').close(); os.rename(@, @ + '.old')",
+    "open('new', 'w').close(); os.replace('new', @)",
+    "shutil.copyfile(os.devnull, @)",
+]
+FILLINGS = {
+    "os.system('echo a >>' + @)": "open(@).read().split()",
+    "sqlite3.connect(@).executescript('create table if not exists t (n); insert into t values (1)')": (
+        "sqlite3.connect(@).execute('select * from t').fetchall()"
+    ),
+}
+
+
+@pytest.mark.parametrize("filling", FILLINGS, ids=["command", "sqlite"])
+def test_an_import_does_not_fill_a_file_twice_that_it_has_emptied(run, filling):
+    names = [f"rows{index}" for index in range(len(EMPTYINGS))]
+    script = f"""
+import {", ".join(names)}
+for module in {", ".join(names)}:
+    with Pool(1) as pool:
+        try: pool.apply(module.read)
+        except Exception as error: print(f"{{module.__name__}}. Move that" in str(error.__notes__), len(module.read()))
+"""
+    module = f"import os, shutil, sqlite3\n{{}}\n{filling}\ndef read(): return {FILLINGS[filling]}"
+    modules = {name: module.format(step).replace("@", repr(name)) for name, step in zip(names, EMPTYINGS, strict=True)}
+    assert run("zmesh", script, **modules)[0] == "True 1\n" * len(names)
+
+
+def test_an_import_may_read_a_database_that_it_has_copied_but_not_fill_it_twice(run):
+    script = """
+import sqlite3
+sqlite3.connect("template").executescript("create table if not exists t (n)")
+import reading, filling
+for module in reading, filling:
+    with Pool(1) as pool:
+        try: print(pool.apply(module.read))
+        except Exception as error: print("filling.db. Move that" in str(error.__notes__), module.read())
+"""
+    module = """
+import shutil, sqlite3
+shutil.copyfile("template", __name__ + ".db")
+sqlite3.connect(__name__ + ".db").executescript({!r})
+def read(): return sqlite3.connect(__name__ + ".db").execute("select * from t").fetchall()
+"""
+    modules = {"reading": module.format("select * from t"), "filling": module.format("insert into t values (1)")}
+    assert run("zmesh", script, **modules)[0] == "[]\nTrue [(1,)]\n"
+
+
+def test_an_import_may_start_a_command_after_writes_that_lose_nothing(run):
+    script = """
+import output
+for first in 0, 2:
+    with Pool(1) as pool: print(pool.map(output.work, [first, first + 1]))
+print(open("log").read(), open("other log").read())
+"""
+    output = """
+import logging, os, pathlib, resource, subprocess
+limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + 100, limits[1]))
+for index in range(300): pathlib.Path(f"input{index}").write_text(str(index))
+resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+pathlib.Path("new").write_text("echo 1"); os.replace("new", "tool")
+os.symlink("/", "next"); os.replace("next", "top")
+open("other log", "w").close()
+logging.getLogger("work").handlers = [logging.FileHandler("log", "w"), logging.FileHandler("other log")]
+with open("version", "w") as file: subprocess.run(["sh", "tool"], stdout=file)
+subprocess.run("true")
+def work(n): logging.getLogger("work").warning("row %d", n); return open("version").read()
+"""
+    assert run("zmesh", script, output=output)[0] == run("fork", script, output=output)[0]
 
 
 def test_files_are_kept_on_a_python_without_sqlite(run):

@@ -2,7 +2,7 @@
 
 A forked worker imports nothing. Here the import comes later, when an output folder or file may already have results.
 So it does not remove, rename or write to what the program sees. Compiled code and commands cannot be kept from writing.
-After a skipped removal they would fill the file a second time, so a command or a connection to SQLite then raises.
+They would fill a file that was spared a second time, so a command or a connection to SQLite then raises.
 
 The file functions are wrapped, because an audit hook cannot skip a call, and slows its process down for good.
 """
@@ -10,6 +10,7 @@ The file functions are wrapped, because an audit hook cannot skip a call, and sl
 import builtins
 import contextlib
 import functools
+import hashlib
 import importlib.util
 import io
 import os
@@ -34,7 +35,9 @@ class _Repetition:
 
     def __init__(self) -> None:
         self._created: list[str] = []  # this import may change those paths, and what is below them
-        self.spared: list[str] = []  # what it has tried to remove
+        self._removed: list[str] = []  # what it has tried to remove or to move away
+        self._digests: dict[str, bytes] = {}  # {path that it has tried to overwrite: the digest of the new contents}
+        self.scratches: dict[str, io.FileIO] = {}  # {such a path: what gets those contents}, until they are complete
         self._discarded: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # {file object: its path}
 
     def _is_kept(self, path: Any) -> bool:
@@ -46,6 +49,25 @@ class _Repetition:
     def _add(self, path: Any) -> None:
         self._created.append(os.path.abspath(os.fsdecode(path)))
 
+    def _open_paths(self) -> set[str]:
+        return {path for file, path in self._discarded.items() if not file.closed}
+
+    def _close_scratches(self) -> None:
+        for path in self.scratches.keys() - self._open_paths():
+            with self.scratches.pop(path) as scratch:
+                scratch.seek(0)
+                self._digests[path] = _digest(scratch)
+
+    def spared(self) -> list[str]:
+        """Return the paths that the import would have removed or changed, except open files such as logs."""
+        self._close_scratches()
+        spared = list(self._removed)
+        for path in filter(os.path.isfile, sorted(self._digests.keys() - self._open_paths())):
+            with io.FileIO(path) as real:
+                if _digest(real) != self._digests[path]:
+                    spared.append(path)
+        return spared
+
     def open(self, original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if "r" in mode or "opener" in kwargs or not self._is_kept(file):
             return original(file, mode, *args, **kwargs)
@@ -56,12 +78,16 @@ class _Repetition:
             if "a" in mode:
                 return _open_unappended(file, *args, **kwargs)
             return original(file, mode, *args, **kwargs, opener=_open_unchanged)
+        path = os.path.abspath(os.fsdecode(file))
+        self._close_scratches()  # an import may write more files than it can keep open
         with tempfile.TemporaryFile(buffering=0) as scratch:
             if "a" in mode and "+" in mode:  # it may be read
                 with original(file, "rb") as real:
                     shutil.copyfileobj(real, scratch)
             opened = original(file, mode, *args, **kwargs, opener=lambda *_: os.dup(scratch.fileno()))
-        self._discarded[opened] = os.path.abspath(os.fsdecode(file))
+            if "a" not in mode and path not in self.scratches:
+                self.scratches[path] = io.FileIO(os.dup(scratch.fileno()))
+        self._discarded[opened] = path
         return opened
 
     def open_descriptor(self, original: Any, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
@@ -85,28 +111,33 @@ class _Repetition:
         if not self._is_kept(path):
             original(path, *args, **kwargs)
         elif os.path.lexists(path):
-            self.spared.append(os.path.abspath(os.fsdecode(path)))
+            self._removed.append(os.path.abspath(os.fsdecode(path)))
 
     def rename(self, original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
         if self._is_kept(src):
-            return
-        if not (self._is_kept(dst) and os.path.lexists(dst)):
+            self.remove(original, src)
+        elif not (self._is_kept(dst) and os.path.lexists(dst)):
             original(src, dst, **kwargs)
             self._add(dst)
+        elif os.path.islink(src):
+            os.remove(src)
         elif os.path.isdir(src):
             shutil.rmtree(src)
         else:
+            self._close_scratches()
+            with io.FileIO(src) as new:
+                self._digests[os.path.abspath(os.fsdecode(dst))] = _digest(new)
             os.remove(src)
 
     def connect(self, original: Any, database: Any, *args: Any, **kwargs: Any) -> Any:
         path = os.path.abspath(os.fsdecode(database))
-        if any(is_below(path, spared) for spared in self.spared):  # the import would fill it a second time
-            raise SerializationError(f"a module removes and creates {path} when it is imported", "module")
+        if any(is_below(path, spared) for spared in self.spared()):  # the import would fill it a second time
+            raise SerializationError(f"a module creates {path} anew when it is imported", "module")
         return original(database, *args, **kwargs)
 
     def start_command(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        if self.spared:
-            text = f"a module removes {self.spared[-1]} and then starts a command when it is imported"
+        if spared := self.spared():
+            text = f"a module removes or overwrites {spared[-1]} and then starts a command when it is imported"
             raise SerializationError(text, "module")
         return original(*args, **kwargs)
 
@@ -134,6 +165,10 @@ class _Unappended(io.FileIO):
 def _open_unappended(path: Any, buffering: int = -1, *_: Any, **__: Any) -> Any:
     raw = _Unappended(os.fspath(path), "a+b")
     return io.BufferedRandom(raw) if buffering else raw
+
+
+def _digest(file: io.FileIO) -> bytes:
+    return hashlib.file_digest(file, "sha256").digest()
 
 
 def _open_unchanged(path: str, flags: int) -> int:
@@ -167,7 +202,7 @@ _REPLACEMENTS: list[tuple[Any, list[str], Callable[..., Any]]] = [
     (os, ["open"], _Repetition.open_descriptor),
     (os, ["symlink"], _Repetition.link),
     (os, ["mkdir"], _Repetition.make),
-    (os, ["remove", "unlink", "rmdir"], _Repetition.remove),
+    (os, ["remove", "unlink", "rmdir", "truncate"], _Repetition.remove),
     (os, ["rename", "replace"], _Repetition.rename),
     (shutil, ["rmtree"], _Repetition.remove),
     (os, ["system", "posix_spawn"], _Repetition.start_command),
@@ -198,8 +233,8 @@ def keeping_files() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if repetition.spared:
-            text = f"A pool's worker imports this module again, but without removing {repetition.spared[-1]}"
+        if spared := repetition.spared():
+            text = f"A pool's worker imports this module again, but without removing or overwriting {spared[-1]}"
             error.add_note(f"{text}. Move that step into a function that the program calls")
         raise
     finally:
@@ -207,4 +242,6 @@ def keeping_files() -> Iterator[None]:
         for space, name, patch in patches:
             if space[name] is patch:
                 space[name] = patch._original
+        for scratch in repetition.scratches.values():
+            scratch.close()
     repetition.finish()
