@@ -663,23 +663,32 @@ def read(): return sqlite3.connect(__name__ + ".db").execute("select * from t").
     assert run("zmesh", script, **modules)[0] == "[]\nTrue [(1,)]\n"
 
 
-def test_an_import_may_start_a_command_after_writes_that_lose_nothing(run):
+FRESH_LOGS = [
+    "logging.getLogger('work').addHandler(logging.FileHandler('log', 'w'))",
+    "logging.getLogger('work').addHandler(logging.FileHandler('log', 'w')); logging.getLogger('work').error('begun')",
+    "logging.basicConfig(filename='log', filemode='w')",
+    "open('log', 'w').close(); logging.basicConfig(filename='log')",
+    "pathlib.Path('log').unlink(missing_ok=True); logging.basicConfig(filename='log')",
+]
+
+
+@pytest.mark.parametrize("fresh_log", FRESH_LOGS)
+def test_an_import_may_start_a_command_after_writes_that_lose_nothing(run, fresh_log):
     script = """
 import output
 for first in 0, 2:
     with Pool(1) as pool: print(pool.map(output.work, [first, first + 1]))
-print(open("log").read(), open("other log").read())
+print([line for line in open("log") if "row" in line])
 """
-    output = """
+    output = f"""
 import logging, os, pathlib, resource, subprocess
 limits = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + 100, limits[1]))
-for index in range(300): pathlib.Path(f"input{index}").write_text(str(index))
+for index in range(300): pathlib.Path("input%d" % index).write_text(str(index))
 resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 pathlib.Path("new").write_text("echo 1"); os.replace("new", "tool")
 os.symlink("/", "next"); os.replace("next", "top")
-open("other log", "w").close()
-logging.getLogger("work").handlers = [logging.FileHandler("log", "w"), logging.FileHandler("other log")]
+{fresh_log}
 with open("version", "w") as file: subprocess.run(["sh", "tool"], stdout=file)
 subprocess.run("true")
 def work(n): logging.getLogger("work").warning("row %d", n); return open("version").read()

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from zmesh._parallel.forked.files import log_descriptors
+from zmesh._runtime.program.loggers import is_log
 from zmesh._runtime.share.settings import is_below
 from zmesh._runtime.share.worker import shared
 from zmesh.exceptions import SerializationError
@@ -59,12 +60,12 @@ class _Repetition:
                 self._digests[path] = _digest(scratch)
 
     def spared(self) -> list[str]:
-        """Return the paths that the import would have removed or changed, except open files such as logs."""
+        """Return the paths that the import would have removed or changed, except logs and open files."""
         self._close_scratches()
-        spared = list(self._removed)
+        spared = [path for path in self._removed if not is_log(path)]
         for path in filter(os.path.isfile, sorted(self._digests.keys() - self._open_paths())):
             with io.FileIO(path) as real:
-                if _digest(real) != self._digests[path]:
+                if not is_log(path) and _digest(real) != self._digests[path]:
                     spared.append(path)
         return spared
 

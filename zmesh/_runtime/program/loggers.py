@@ -112,6 +112,13 @@ def take_over(config: dict[str, Any], *, is_final: bool = False) -> None:
     _configured[:] = config["loggers"]
 
 
+def is_log(path: str) -> bool:
+    """In a worker, return whether one of the driver's handlers writes to the file with this absolute path."""
+    endings = tuple(f", {place!a})" for place in (path, os.path.relpath(path)))  # as in `_describe`
+    handlers = [handler for name in _configured for handler in logging.getLogger(name).handlers]
+    return any(text.endswith(endings) for one in handlers if isinstance(one, _Forwarder) for text in one._handlers)
+
+
 class _Original(logging.Filter):
     """Keeps a record as it was before the filters that a module adds on import, since the driver applies those too."""
 
