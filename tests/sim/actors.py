@@ -3,7 +3,8 @@
 `ActorCode` is mixed into UserCode (programs.py). A call's program is one of "work", "die" (kills the actor's process in
 its first `times` incarnations), "hang", "exit", "stream" (items), "keep" (oids) and "give" (count). "keep" borrows refs
 from its arguments, returns whether all could be read, and drops them when it finishes, after a random delay, or after
-`holds` seconds. "give" puts objects and returns refs to them.
+`holds` seconds. "give" puts objects and returns refs to them. "relay" (oids) calls the first of those actors with the
+others, and does not wait for it.
 """
 
 from collections.abc import Callable
@@ -261,6 +262,12 @@ class ActorCode:
             return
         elif code["kind"] == "give":
             self._give_refs(process, call, code["count"])
+        elif code["kind"] == "relay" and code["oids"]:
+            first, *others = (core.references.borrow(oid, caller=call.victim) for oid in code["oids"])
+            onward = msgpack.packb(code | {"oids": code["oids"][1:]})
+            for entry in (self.call(process, first, onward, inputs=Inputs(held=list(others))), first, *others):
+                core.references.drop(entry)
+            self.at(0.0, end)
         elif code["kind"] != "hang":
             self.at(code.get("seconds", 0.0005), end)
         self._unpacked(process, call)

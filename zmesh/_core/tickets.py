@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from zmesh._core.effects import Effect, Resolved
 from zmesh._core.records import Entry, Handles
 from zmesh._wire.ids import NodeID, PeerID
-from zmesh._wire.messages import ERROR, INLINE, Failure, StatusReply
+from zmesh._wire.messages import ERROR, INLINE, Failure, LeftCalls, StatusReply
 from zmesh._wire.messages.actors import ActorShared, NameReply
 from zmesh._wire.messages.monitoring import QueryReply
 from zmesh._wire.messages.objects import Objects, ReplicaCount
@@ -121,6 +121,7 @@ class Tickets:
         ReplicaCount: lambda self, _, m, now: self.answered(m.request, INLINE, (m.copies, m.why)),
         QueryReply: lambda self, _, m, now: self.answered(m.request, INLINE, m),
         Flushed: lambda self, _, m, now: self.answered(m.request, INLINE, m.nodes),
+        LeftCalls: lambda self, _, m, now: self.answered(m.request, INLINE, m),
         PoolReply: lambda self, _, m, now: self.answered(m.request, INLINE, m),
         ActorShared: lambda self, _, m, now: self.answered(
             m.request, ERROR if m.error else INLINE, ("ActorDiedError", m.error, {}) if m.error else None

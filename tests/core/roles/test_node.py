@@ -322,6 +322,19 @@ def test_host_is_busy_until_the_files_of_a_command_are_fetched_or_a_day_has_pass
     assert host.core.status.load()["busy"] == 0
 
 
+def test_left_calls_are_added_up_without_waiting_for_busy_or_dead_workers() -> None:
+    host = Host(cpus=4)
+    host.driver()
+    busy, dying, *others = attached(host, 4)
+    host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
+    host.core.receive(DRIVER, m.AskLeftCalls(7), host.now)
+    assert host.take_sent(busy) == []
+    for worker in others:
+        host.core.receive(worker, m.LeftCalls(7, {"Log.write": 2}, has_ended=False), host.now)
+    host.core.worker_ended(dying, 9, host.now, "", "")
+    assert m.LeftCalls(7, {"Log.write": 4}, has_ended=True) in host.take_sent(DRIVER)
+
+
 def test_worker_that_becomes_free_during_job_shutdown_is_stopped(host: Host) -> None:
     """Otherwise it would stay idle, and the program would wait until it was killed."""
     (worker,) = attached(host)

@@ -73,6 +73,84 @@ kept = zmesh.get([outer.write.remote(i) for i in range(10)])
     assert lines(tmp_path) == [str(i) for i in range(10)]
 
 
+RELAYS = """
+def send(target, lines):
+    for line in lines:
+        target.write.remote(line)
+@zmesh.remote
+class Relay:
+    def __init__(self, target=None):
+        self.target = target or slow_log()
+    def write(self, line):
+        time.sleep(0.01)
+        self.last = self.target.write.remote(line)
+@zmesh.remote
+class SlowLog:
+    def __init__(self):
+        time.sleep(0.7)
+        self.file = open("out.txt", "w")
+    def write(self, line):
+        self.file.write(f"{line}\\n")
+slow_log, ten = SlowLog.remote, range(10)
+"""
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        "log = slow_log(); zmesh.get(zmesh.remote(send).remote(log, ten))",
+        "zmesh.get(zmesh.remote(lambda: send(slow_log(), ten)).remote())",
+        "relay = Relay.remote(); send(relay, ten)",
+        "send(Relay.remote(Relay.remote(Relay.remote(Log.remote()))), ten)",
+    ],
+)
+def test_calls_that_tasks_and_actors_have_not_waited_for_run_before_the_exit(tmp_path, end):
+    done = run_program(tmp_path, RELAYS + end)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert lines(tmp_path) == [str(i) for i in range(10)]
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warnings("session.dropped_work")
+def test_a_call_that_a_task_has_left_is_reported_if_it_outlasts_the_exit(tmp_path):
+    done = run_program(
+        tmp_path,
+        """
+@zmesh.remote
+class Loop:
+    def run(self):
+        time.sleep(600)
+loop = Loop.remote()
+zmesh.get(zmesh.remote(lambda: loop.run.remote() and None).remote())
+""",
+    )
+    assert done.returncode == 0
+    assert "unfinished calls were dropped: 1 of Loop.run" in done.stderr
+
+
+def test_a_thread_of_an_actor_that_keeps_waiting_for_calls_does_not_hold_up_the_exit(tmp_path):
+    done = run_program(
+        tmp_path,
+        """
+import contextlib, threading
+from zmesh._runtime.connect import shutdown
+shutdown.ACTORS_END_S = 600
+@zmesh.remote
+class Poller:
+    def start(self, log):
+        def poll():
+            with contextlib.suppress(zmesh.exceptions.ActorDiedError):
+                while True:
+                    zmesh.get(log.pid.remote())
+        threading.Thread(target=poll, daemon=True).start()
+        time.sleep(0.2)
+poller, log = Poller.remote(), Log.remote()
+zmesh.get(poller.start.remote(log))
+""",
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_a_module_level_file_is_flushed_at_shutdown(tmp_path: pathlib.Path) -> None:
     """A worker closes the files that its tasks left open."""
     (tmp_path / "journal.py").write_text(

@@ -7,6 +7,7 @@ from zmesh._core.effects import DropUnused, Effect, KillProcess, ReadOutput, Sen
 from zmesh._core.exit_limits import END_S, TASKS_END_S
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.roles.clients import Clients
+from zmesh._core.roles.left_calls import NodeLeftCalls
 from zmesh._core.roles.waiting_files import WaitingFiles
 from zmesh._core.scheduling.leaks import Leaks
 from zmesh._core.scheduling.matchmaking import Matchmaking
@@ -18,10 +19,12 @@ from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
 from zmesh._wire.messages import (
     KILL_JOB_ENDED,
     Ack,
+    AskLeftCalls,
     Blocked,
     EndJob,
     JobFiles,
     Kill,
+    LeftCalls,
     Stop,
     Unblocked,
     Warned,
@@ -55,12 +58,15 @@ class JobWorkers:
         # The exited workers of each live job. Their shared-memory segments may still hold objects.
         self._ended: dict[PeerID, list[PeerID]] = {}
         self._ending: dict[PeerID, int] = {}  # EndJob request ID of each job that is waiting for its workers to exit
+        self._left_calls = NodeLeftCalls(effects)
         self.files = WaitingFiles(host, timers)
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             WorkerFree: self._free,
             Blocked: self._blocked,
             Unblocked: self._unblocked,
             Kill: self._kill,
+            AskLeftCalls: self._ask_left_calls,
+            LeftCalls: lambda peer, message, now: self._left_calls.answered(peer, message),
             EndJob: self._end_job,
             JobFiles: self._job_files,
             Warned: self._warned,
@@ -190,6 +196,16 @@ class JobWorkers:
 
     # Job shutdown.
 
+    def _ask_left_calls(self, peer: PeerID, message: AskLeftCalls, now: float) -> None:
+        """Ask a job's workers, except those that run a task which the driver is about to drop: it may hold the GIL."""
+        del now
+        workers = []
+        for worker in self._workers_of(peer):
+            box = self._host.executing(worker.slot)
+            if box is None or box.owner != peer or box.call or worker.state is SERVING:  # a call may precede that state
+                workers.append(worker.peer)
+        self._left_calls.ask(peer, message, workers)
+
     def _end_job(self, peer: PeerID, message: EndJob, now: float) -> None:
         """Stop the workers of a job that is shutting down.
 
@@ -241,6 +257,7 @@ class JobWorkers:
         """Handle a worker's exit. The shared-memory segments that hold its results are kept while its job is alive."""
         is_alive = bool(worker.job) and self._clients.alive(worker.job)
         self.files.worker_ended(worker)
+        self._left_calls.worker_ended(worker.peer)
         if is_alive:
             ended = self._ended.setdefault(worker.job, [])
             ended[:] = [*filter(self._host.has_segments, ended), worker.peer]
@@ -252,6 +269,7 @@ class JobWorkers:
         """Stop the workers of a finished local or remote job, and free the workers' unshared objects."""
         self._clients.job_ended(job)
         self._ending.pop(job, None)
+        self._left_calls.job_ended(job)
         ended = self._ended.pop(job, [])
         if ended:
             self._effects.append(DropUnused(ended))

@@ -11,9 +11,10 @@ from zmesh._core.actors.dead_callers import DeadCallers
 from zmesh._core.actors.last_state import LastState
 from zmesh._core.actors.server import ActorServer
 from zmesh._core.effects import Effect, Send
-from zmesh._core.records import Entry, ExitStatus, TaskID
+from zmesh._core.records import Entry, ExitStatus, Task, TaskID
 from zmesh._core.roles.blocking import Blocking
 from zmesh._core.roles.client import ClientCore, Input, routes
+from zmesh._core.roles.left_calls import WorkerLeftCalls
 from zmesh._core.roles.worker_exit import WorkerExit
 from zmesh._core.tasks.execution import Running
 from zmesh._core.tasks.thief import Attachment
@@ -80,6 +81,7 @@ class WorkerCore(ClientCore):
         self.monitoring.set_running_calls(lambda: list(self.server.running.values()))
         self.blocking = Blocking(timers, self.thief, self.server, self.victim)
         self.running_reasons = RunningReasons(self.reasons, self.tasks, self.thief, self.server)
+        self.left_calls = WorkerLeftCalls(effects, self.unresolved)
         self.shutdown = WorkerExit(
             self.node,
             effects,
@@ -115,6 +117,12 @@ class WorkerCore(ClientCore):
             if wrote:
                 self.effects.append(Send(victim, Wrote(list(wrote), list(wrote.values()))))
         return [] if self.borrowed.nothing else self.borrowed.keys_for(victim)
+
+    def actor_task_resolved(self, task: Task) -> None:
+        """See ClientCore.actor_task_resolved."""
+        self.actors.ended(task)
+        if task.waiter is None:
+            self.left_calls.resolved(task)
 
     def send_warning(self, message: Warned) -> None:
         """Send a warning to the driver: through the node, and ahead of the results of the running calls.
@@ -314,6 +322,7 @@ class WorkerCore(ClientCore):
         ClientCore._routes
         | routes(
             shutdown=WorkerExit.handles,
+            left_calls=WorkerLeftCalls.handles,
             running_reasons=RunningReasons.handles,
             server=ActorServer.handles,
             thief=Attachment.handles,

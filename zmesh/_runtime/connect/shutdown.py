@@ -2,8 +2,9 @@
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
-from time import monotonic
+from collections.abc import Callable, Collection, Iterable
+from time import monotonic, sleep
+from typing import Any
 
 from zmesh._base.log import warn
 from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
@@ -15,13 +16,14 @@ from zmesh._core.shapes import host_of
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages import INLINE, PENDING, EndJob, NameWrites
+from zmesh._wire.messages import INLINE, PENDING, AskLeftCalls, EndJob, NameWrites
 from zmesh.exceptions import MeshError
 
 ACTORS_END_S = 5.0  # actors get this long to finish their calls, and the same time again to exit
 # How long actor calls may keep running after Ctrl-C. They are then interrupted and get ACTORS_END_S to clean up.
 CTRL_C_TIMEOUT_S = 0.5
 REPLY_TIMEOUT_S = 1.0  # how long to wait for the node to confirm that all workers have exited
+CALLS_CHECK_S = 0.01  # how often to ask which calls the workers have left unfinished
 WRITES_CHECK_S = 1.0  # how often to ask which shared files the remaining hosts are writing
 
 
@@ -38,11 +40,41 @@ def end_work(session: Session, other_nodes: Collection[NodeID]) -> None:
         if session.core.welcome is not None and session.core.specs.next_index:
             with contextlib.suppress(MeshError):  # the node has died, so there is nothing left to stop
                 session.end_calls()
+                _await_calls(session, other_nodes)
                 _end_actors(session)
                 _drop_tasks(session)
                 _end_workers(session, other_nodes)
     finally:
         session.output.flush_at_exit()
+
+
+def _await_calls(session: Session, other_nodes: Collection[NodeID]) -> None:
+    """Wait for the driver's actor calls, and for those that its workers have made without waiting."""
+    deadline = monotonic() + (CTRL_C_TIMEOUT_S if ended_by_ctrl_c() else ACTORS_END_S)
+    dropped = _names(_wait_until(session, deadline, session.core.unresolved.calls))
+    left: Counter[str] = Counter()
+    while monotonic() < deadline and not session.lost:
+        tickets = _ask_nodes(session, other_nodes, AskLeftCalls)
+        if _wait_until(session, deadline, tickets.values):
+            break
+        replies = [ticket.value for ticket in tickets.values() if ticket.status == INLINE]
+        left = sum((Counter(reply.names) for reply in replies), Counter())
+        if left:
+            sleep(CALLS_CHECK_S)
+        elif not any(reply.has_ended for reply in replies):
+            break
+    _warn_dropped(dropped + left, "unfinished calls were")
+
+
+def _ask_nodes(session: Session, other_nodes: Collection[NodeID], request: Callable[[int], Any]) -> dict[PeerID, Entry]:
+    """Send a request to the local node and to those others that are alive. Return the ticket of each."""
+    core = session.core
+    with session.reactor.turn():
+        members = map(host_of, core.victim.totals) if other_nodes else ()
+        nodes = {core.node, *(node_peer(node) for node in members if node in other_nodes)}
+        tickets = {node: core.tickets.ask() for node in nodes}
+        core.effects.extend(Send(node, request(ticket.seq)) for node, ticket in tickets.items())
+    return tickets
 
 
 def _end_actors(session: Session) -> None:
@@ -58,16 +90,12 @@ def _end_actors(session: Session) -> None:
             kill(creation for creation in living if creation.actor.open)
         return living
 
-    calls = _wait_until(
-        session, monotonic() + (CTRL_C_TIMEOUT_S if is_interrupted else ACTORS_END_S), core.unresolved.calls
-    )
-    _warn_dropped(calls, "unfinished calls were")
     late = _wait_until(session, monotonic() + ACTORS_END_S, retire)
     with session.reactor.turn():
         kill(late)
 
 
-def _wait_until[T: Entry](session: Session, deadline: float, begin: Callable[[], Sequence[T]]) -> list[T]:
+def _wait_until[T: Entry](session: Session, deadline: float, begin: Callable[[], Iterable[T]]) -> list[T]:
     """Call `begin` under the reactor's lock, and wait for the objects that it returns.
 
     Return the objects that are still pending at the deadline.
@@ -93,31 +121,26 @@ def _drop_tasks(session: Session) -> None:
         dropped = core.unresolved.drop_tasks(now)
         core.tasks.unhandled.report_all()
     session.unseen.close()
-    _warn_dropped(dropped, "unfinished tasks were")
+    _warn_dropped(_names(dropped), "unfinished tasks were")
 
 
-def _warn_dropped(dropped: list[Task], what: str) -> None:
+def _names(tasks: list[Task]) -> Counter[str]:
+    return Counter(task.spec.name for task in tasks)
+
+
+def _warn_dropped(dropped: Counter[str], what: str) -> None:
     if dropped and not ended_by_error():
-        names = ", ".join(f"{count} of {name}" for name, count in Counter(task.spec.name for task in dropped).items())
+        names = ", ".join(f"{count} of {name}" for name, count in dropped.items())
         advice = "To wait for them, keep their refs and call zmesh.get(refs) at the end"
         warn("session.dropped_work", f"the program exited, and {what} dropped: {names}. {advice}")
 
 
 def _end_workers(session: Session, other_nodes: Collection[NodeID]) -> None:
-    core = session.core
-    tickets: dict[PeerID, Entry] = {}
-
-    def send_requests() -> list[Entry]:
-        members = map(host_of, core.victim.totals) if other_nodes else ()
-        nodes = {core.node, *(node_peer(node) for node in members if node in other_nodes)}
-        tickets.update({node: core.tickets.ask() for node in nodes})
-        core.effects.extend(Send(node, EndJob(ticket.seq)) for node, ticket in tickets.items())
-        return list(tickets.values())
-
+    tickets = _ask_nodes(session, other_nodes, EndJob)
     deadline = monotonic() + END_S + REPLY_TIMEOUT_S
     if not other_nodes:
-        _wait_until(session, deadline, send_requests)
-    elif _wait_until(session, monotonic() + WRITES_CHECK_S, send_requests):
+        _wait_until(session, deadline, tickets.values)
+    elif _wait_until(session, monotonic() + WRITES_CHECK_S, tickets.values):
         _await_writers(session, tickets, deadline)
 
 

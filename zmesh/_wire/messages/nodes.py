@@ -93,6 +93,25 @@ class StateSaved:
     """Worker to node: the reply to HostLeaves. The worker's actor has saved its state, or has no state to save."""
 
 
+@message(117)
+class AskLeftCalls:
+    """Driver to node at its exit, and node to the job's workers: reply with LeftCalls."""
+
+    request: int
+
+
+@message(118)
+class LeftCalls:
+    """Worker to node, and node to driver: the number of unfinished calls, by method, for which nothing has waited.
+
+    `has_ended` says whether any such call has ended since the previous reply.
+    """
+
+    request: int
+    names: dict[str, Count]
+    has_ended: bool
+
+
 @message(113)
 class EndJob:
     """Driver to node: the driver and its actors have finished.
