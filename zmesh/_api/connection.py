@@ -412,7 +412,8 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
     Existing ObjectRefs become invalid. A second call does nothing. It is called automatically when the program exits,
     and blocks until these steps are complete:
 
-    1. The program's actors get up to 5 s to finish their pending calls, and exit. Those with calls left are killed.
+    1. The program's actors get up to 5 s to finish their pending calls, also those that tasks and other actors have not
+       waited for. Those with calls of the program left are killed. The others get 5 s to exit.
     2. Unfinished tasks are dropped. If the program never waited for some of them, a line on stderr gives their number
        and function, unless an exception or Ctrl-C is ending the program.
     3. Workers get up to 5 s to run `atexit` handlers and flush open files, and are then killed. Waiting for

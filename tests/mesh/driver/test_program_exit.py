@@ -125,7 +125,7 @@ zmesh.get(zmesh.remote(lambda: loop.run.remote() and None).remote())
 """,
     )
     assert done.returncode == 0
-    assert "unfinished calls were dropped: 1 of Loop.run" in done.stderr
+    assert "may have been dropped: 1 of Loop.run" in done.stderr
 
 
 def test_a_thread_of_an_actor_that_keeps_waiting_for_calls_does_not_hold_up_the_exit(tmp_path):

@@ -120,8 +120,8 @@ class WorkerCore(ClientCore):
 
     def actor_task_resolved(self, task: Task) -> None:
         """See ClientCore.actor_task_resolved."""
-        self.actors.ended(task)
-        if task.waiter is None:
+        ClientCore.actor_task_resolved(self, task)
+        if task.waiter is None:  # only for speed
             self.left_calls.resolved(task)
 
     def send_warning(self, message: Warned) -> None:

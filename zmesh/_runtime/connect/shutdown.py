@@ -51,19 +51,20 @@ def end_work(session: Session, other_nodes: Collection[NodeID]) -> None:
 def _await_calls(session: Session, other_nodes: Collection[NodeID]) -> None:
     """Wait for the driver's actor calls, and for those that its workers have made without waiting."""
     deadline = monotonic() + (CTRL_C_TIMEOUT_S if ended_by_ctrl_c() else ACTORS_END_S)
-    dropped = _names(_wait_until(session, deadline, session.core.unresolved.calls))
+    own = _wait_until(session, deadline, session.core.unresolved.calls)
+    _warn_dropped(_names(own), "unfinished calls were")
     left: Counter[str] = Counter()
     while monotonic() < deadline and not session.lost:
         tickets = _ask_nodes(session, other_nodes, AskLeftCalls)
-        if _wait_until(session, deadline, tickets.values):
-            break
+        late = _wait_until(session, deadline, tickets.values)
         replies = [ticket.value for ticket in tickets.values() if ticket.status == INLINE]
-        left = sum((Counter(reply.names) for reply in replies), Counter())
+        reported: Counter[str] = sum((Counter(reply.names) for reply in replies), Counter())
+        left = left | reported if late else reported
         if left:
             sleep(CALLS_CHECK_S)
         elif not any(reply.has_ended for reply in replies):
             break
-    _warn_dropped(dropped + left, "unfinished calls were")
+    _warn_dropped(left, "unfinished calls of its tasks or actors may have been")  # they run on while actors exit
 
 
 def _ask_nodes(session: Session, other_nodes: Collection[NodeID], request: Callable[[int], Any]) -> dict[PeerID, Entry]:
@@ -152,7 +153,7 @@ def _await_writers(session: Session, tickets: dict[PeerID, Entry], deadline: flo
         for node in [node for node, ticket in tickets.items() if ticket.status == PENDING]:
             if paths := _name_writes(session, node):
                 writing[node], deadline = paths, monotonic() + 2 * END_S + REPLY_TIMEOUT_S
-        if not _wait_until(session, monotonic() + WRITES_CHECK_S, lambda: list(tickets.values())):
+        if not _wait_until(session, monotonic() + WRITES_CHECK_S, tickets.values):
             break
     for node, paths in writing.items():
         if tickets[node].status != INLINE:
