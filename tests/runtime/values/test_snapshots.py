@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import pickle
 import random
 import threading
 import types
@@ -97,6 +98,40 @@ def test_cyclic_values_are_supported():
     assert not snapshot.changed()
     value.append(1)
     assert snapshot.changed()
+
+
+def random_table(rng):
+    """Return a long container, and some lists in it. It may have shared parts, instances and cycles."""
+    shared, lists = [list(range(rng.choice([1, 500])))], []
+    makers = [str, float, lambda n: "x" * 400, lambda n: shared[0], lambda n: Reduced(n), lambda n: {"n": n, "of": {n}}]
+    usual, rare = rng.choice(makers), rng.choice(makers)
+    items = [(rare if rng.random() < 0.01 * (n > 100) else usual)(n) for n in range(rng.choice([999, 3000]))]
+    for _ in range(3):
+        lists.append([1, 0.0, "a"])
+        items[rng.randrange(len(items))] = (lists[-1],)
+    table = rng.choice([list, tuple, lambda items: dict(enumerate(items))])(items)
+    if rng.random() < 0.2:
+        lists[-1].append(table)
+    return table, lists[-1]
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_a_long_container_has_changed_exactly_if_its_pickle_has(seed):
+    rng = random.Random(seed)
+    table, part = random_table(rng)
+    before, snapshot = pickle.dumps(table), Snapshot("table", table)
+    index, new = rng.choice([(0, 1), (0, True), (0, 1.0), (1, -0.0), (1, 0.0), (2, "b"), (2, b"a"), (2, Reduced())])
+    part[index] = new
+    assert snapshot.differs() == (pickle.dumps(table) != before)
+
+
+def test_the_global_generator_is_compared_by_identity_behind_another_of_its_class():
+    own = random.Random(1)
+    snapshot = Snapshot("generators", [own, random._inst])
+    random.random()
+    assert not snapshot.differs()
+    own.random()
+    assert snapshot.differs()
 
 
 def test_a_change_beyond_the_exact_part_is_found(monkeypatch):

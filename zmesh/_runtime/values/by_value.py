@@ -201,6 +201,7 @@ class _Pickler:
         self._shares = shares
         self.has_separate_globals = False  # whether such a cached pickle was used before
         self._functions: set[types.FunctionType] = set()
+        self._plain_classes: set[type[Any]] = set()  # whose instances need nothing special
         self.versioned: dict[type[Any], tuple[dict[str, Any], dict[str, Any]]] = {}  # attributes and enum members
         # Maps the id() of each globals dict to the object that replaces the dict in pickles for pool workers.
         self._namespaces: dict[int, Call] = {}
@@ -215,11 +216,16 @@ class _Pickler:
         if self._reducer is not None and (reduced := self._reducer(value)) is not NotImplemented:
             return reduced
         cls = type(value)
+        if cls in self._plain_classes:
+            return NotImplemented
         if cls is types.ModuleType and importability.is_by_value(value):
             resolve_lazy_imports(vars(value), vars(value))
             if self._captured is not None:
                 self._captured.add_module(value)
         if cls is not types.FunctionType and cls is not CachedFunction and not issubclass(cls, type):
+            if reducers.is_ordinary(cls) and not issubclass(cls, BaseException | types.ModuleType):
+                self._plain_classes.add(cls)
+                return NotImplemented
             reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
             return reduce_error(value) if reduced is NotImplemented else reduced
         name = getattr(value, "__qualname__", "")

@@ -104,6 +104,11 @@ def is_singleton(value: Any) -> bool:
     return _is_at(value, _SINGLETONS.get((cls.__module__, cls.__name__)))
 
 
+def is_ordinary(cls: type[Any]) -> bool:
+    """Return whether no instance of a class is a singleton, a sentinel or a class."""
+    return cls is not object and not issubclass(cls, type) and (cls.__module__, cls.__name__) not in _SINGLETONS
+
+
 def reduce_singleton(value: Any, *, stored: bool) -> Any:
     """Return a reduce tuple that refers to a global random generator or a sentinel, instead of copying it.
 

@@ -19,7 +19,7 @@ from zmesh._base import pickling
 from zmesh._base.checksums import checksum_of
 from zmesh._base.generators import is_global_generator
 from zmesh._runtime.values import main_module, reducers
-from zmesh._runtime.values.scanning import scan
+from zmesh._runtime.values.scanning import by_class, scan
 from zmesh.exceptions import SerializationError
 
 CHEAP_S = 0.00025  # a function's cheapest variables are compared before every call, for up to this long in all
@@ -313,7 +313,7 @@ class Record:
         self.is_plain = True
         self._chunks: list[bytes | int] = []
         self._identities: list[Any] = []  # the objects that are compared by id(), kept so that it is not reused
-        scan(value, _reducers(), self._outline_and_keep, self._append, self._append)
+        scan(value, _reducers(), by_class(self._outline_and_keep), self._append, self._append)
 
     def matches(self, value: Any) -> bool:
         """Return whether a value has the same pickle. This stops at the first difference."""
@@ -329,7 +329,7 @@ class Record:
                 raise ValueError("the value has changed")
 
         try:
-            scan(value, _reducers(), outline_of, compare, compare)
+            scan(value, _reducers(), by_class(outline_of), compare, compare)
         except Exception:
             return False
         return next(chunks, None) is None

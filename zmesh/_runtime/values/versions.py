@@ -19,7 +19,7 @@ from zmesh._base.pickling import CachedFunction
 from zmesh._core.objects.variables import Fingerprint, Variable, Version
 from zmesh._runtime.values import importability, reducers
 from zmesh._runtime.values.code_names import global_names
-from zmesh._runtime.values.scanning import scan
+from zmesh._runtime.values.scanning import by_class, scan
 from zmesh._runtime.values.state import CLASSES, TASK, THREAD, Table, VariableKey
 
 LARGE_BYTES = 64 << 10
@@ -63,7 +63,7 @@ class Hasher:
             return Fingerprint(id(value), repr(outline[1]).encode(), 0, self._has_code)  # most variables are methods
         self._checksum, self._reads_buffers = checksum or 0, checksum is None
         try:
-            scan(value, self._reducers, self._outline, self._write, self._add_buffer)
+            scan(value, self._reducers, by_class(self._outline), self._write, self._add_buffer)
         except Exception:
             if is_strict:
                 raise
@@ -75,7 +75,7 @@ class Hasher:
         self.functions = []
         memo: dict[int, tuple[int, Any]] = {}
         with contextlib.suppress(Exception):
-            scan(value, self._reducers, self._outline, lambda _: None, lambda _: None, memo)
+            scan(value, self._reducers, by_class(self._outline), lambda _: None, lambda _: None, memo)
         return memo
 
     def _write(self, view: memoryview) -> None:
