@@ -1,11 +1,13 @@
 """A joblib backend, also used by scikit-learn, that runs batches of calls in the mesh's workers."""
 
+import contextlib
 import multiprocessing
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -17,6 +19,7 @@ from zmesh._api import internal
 from zmesh._parallel.actors.capturing import edited_modules
 from zmesh._parallel.actors.worker import value_of
 from zmesh._parallel.executor import Executor
+from zmesh._parallel.latch import Latch
 from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
@@ -32,6 +35,7 @@ __all__ = ["register", "register_ray"]
 
 SHARED_BYTES = 64 * 1024  # an array or table of this size is put once, for all calls that take it
 IDLE_S = 30.0  # in a mesh with pools, idle workers exit after this time, because they keep hosts from being stopped
+SHORT_CALL_S = 0.5
 _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
 _SCALARS = frozenset((bool, int, float, str, type(None)))
 
@@ -118,8 +122,17 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def start_call(self) -> None:
         """Forget the arrays shared by the previous call, which may have been modified since."""
         self._shared: dict[int, tuple[weakref.ref[Any], ObjectRef[Any]]] = {}  # {id of an array: (it, its object)}
+        self._running: set[Future[Any]] = set()  # until joblib has handled them, and has submitted further ones
+        self._has_ended = Latch()
 
     stop_call = start_call
+
+    @contextlib.contextmanager
+    def retrieval_context(self) -> Iterator[None]:
+        """Wait for the end of a short call, since joblib looks for results only every 10 ms."""
+        if self._running and not self.parallel.return_generator and self.parallel.timeout is None:
+            self._has_ended.wait(SHORT_CALL_S)
+        yield
 
     def submit(self, func: Any, callback: Callable[[Any], Any] | None = None) -> "Future[Any]":
         """Send a batch of calls to a worker."""
@@ -128,8 +141,10 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         total, sent = getattr(self.parallel, "n_tasks", None), getattr(self.parallel, "n_dispatched_tasks", 0)
         self._workers._settings.held_back = None if total is None else max(0, total - sent) // max(1, len(func.items))
         future = self._workers.submit(joblib_batch, ByReference(func))
+        self._running.add(future)
         if callback is not None:
             future.add_done_callback(callback)
+        future.add_done_callback(partial(_on_batch_end, self._running, self._has_ended))
         return future
 
     def _share(self, value: Any) -> Any:
@@ -174,6 +189,12 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             with private_api("joblib", "1.6"):
                 options = self.parallel._backend_kwargs
             self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, **options)
+
+
+def _on_batch_end(running: "set[Future[Any]]", has_ended: Latch, future: "Future[Any]") -> None:
+    running.discard(future)
+    if not running or future.cancelled() or Future.exception(future) is not None:
+        has_ended.set()
 
 
 def _expire_later() -> None:

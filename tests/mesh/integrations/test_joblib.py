@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import pathlib
 import time
+import types
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -51,6 +52,17 @@ def test_results_are_returned_as_a_list_or_a_generator() -> None:
     assert list(joblib.Parallel(return_as="generator")(call(square, value) for value in range(500))) == expected
     unordered = joblib.Parallel(return_as="generator_unordered")(call(square, value) for value in range(500))
     assert sorted(unordered) == expected
+
+
+@pytest.mark.usefixtures("here")
+def test_a_short_call_returns_without_polling_and_fails_without_waiting(monkeypatch):
+    monkeypatch.setattr("zmesh.util.joblib.SHORT_CALL_S", 3600)
+    polls = []
+    monkeypatch.setattr(joblib.parallel, "time", types.SimpleNamespace(time=time.time, sleep=polls.append))
+    assert joblib.Parallel()(call(time.sleep, 0.3) for _ in range(6)) == [None] * 6
+    assert not polls
+    with pytest.raises(ValueError, match="non-negative"):
+        joblib.Parallel()(call(time.sleep, seconds) for seconds in (3600, -1))
 
 
 def test_joblib_backend_can_be_registered_under_the_name_ray() -> None:
