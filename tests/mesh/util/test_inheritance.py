@@ -223,6 +223,26 @@ with Executor(1, multiprocessing.get_context("{method}")) as executor: print(exe
     assert run("zmesh", script, state="RATE = 1\ndef read(): return RATE") == ("2\n" if method == "fork" else "1\n", "")
 
 
+@pytest.mark.parametrize("pool", ["Pool", "Executor"])
+def test_an_import_prints_and_logs_once_as_with_forked_workers(run, pool):
+    module = """
+import logging, sys
+log = logging.getLogger("tools")
+log.addHandler(logging.StreamHandler(sys.stdout))
+print("loading"); print("a notice", file=sys.stderr); log.warning("imported"); logging.info("ready")
+def job(n): log.warning("call %d", n); import later
+"""
+    script = f"""
+import logging; logging.basicConfig(filename=sys.argv[1] + ".log", level="INFO")
+import tools
+with {pool}(1) as pool: list(pool.map(tools.job, range(2)))
+print(open(sys.argv[1] + ".log").read())
+"""
+    ours, original = (run(mode, script, tools=module, later="print('later', flush=True)") for mode in ("zmesh", "fork"))
+    assert (sorted(ours[0].splitlines()), ours[1]) == (sorted(original[0].splitlines()), original[1])
+    assert "later" in ours[0]
+
+
 def test_a_function_that_is_decorated_after_the_import_raises(run):
     script = """
 import state

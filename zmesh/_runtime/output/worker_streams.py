@@ -23,6 +23,7 @@ from zmesh import _system
 from zmesh._core.output.lines import RECORD, mark, task_mark
 from zmesh._core.output.writers import Writers
 from zmesh._core.tasks.execution import Running
+from zmesh._runtime.program.silence import silent_threads
 from zmesh._wire.ids import task_id
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
@@ -68,6 +69,8 @@ class _Lines(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         """Write the complete lines in `data`, and buffer the rest. Blocks while the pipe is full."""
+        if get_ident() in silent_threads:
+            return len(data)
         unfinished, key = self._output.unfinished, (self._fd, get_ident())
         text = unfinished.pop(key, b"") + bytes(data)
         if not text.endswith(b"\n") and len(text) < UNFINISHED_BYTES_MAX:
@@ -176,6 +179,8 @@ class WorkerOutput:
         """Write a pickled log record for the driver, in markers so small that the pipe never splits or mixes them."""
         from zmesh._runtime.output.log_records import pack
 
+        if get_ident() in silent_threads:
+            return
         self._writers.note()
         text, function = binascii.b2a_base64(pack(record), newline=False).decode(), self._function[:NAME_LENGTH_MAX]
         writer = f"{RECORD}{os.getpid()}.{get_ident()}"

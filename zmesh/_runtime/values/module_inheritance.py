@@ -20,6 +20,7 @@ from typing import Any
 
 from zmesh._base.checksums import checksum_of
 from zmesh._base.user_modules import is_user_file
+from zmesh._runtime.program.silence import silenced
 from zmesh._runtime.program.warning_filters import repeating_imports
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.module_state import (
@@ -77,7 +78,7 @@ class Heir:
             with self.importing():
                 # What this module appends to a registry is there already, since the driver has imported it too.
                 lengths = [(registry, len(registry)) for registry in self._lists]
-                with self._guard() if is_user_file(spec.origin) else contextlib.nullcontext():
+                with silenced(), self._guard() if is_user_file(spec.origin) else contextlib.nullcontext():
                     spec.loader.exec_module(module)
                 for registry, length in lengths:
                     del registry[length:]
