@@ -134,6 +134,18 @@ def test_the_global_generator_is_compared_by_identity_behind_another_of_its_clas
     assert snapshot.differs()
 
 
+@pytest.mark.parametrize("dtype", ["str", "category", "string[pyarrow]", "object"])
+@pytest.mark.parametrize("rows", [slice(None), slice(5, -7), [8, 1, 1]])
+def test_a_dataframe_has_changed_only_after_an_assignment(dtype, rows):
+    pytest.importorskip("pyarrow")
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"name": pandas.Series(["a", None, "b"] * 1001, dtype=dtype), "n": 1}).iloc[rows].copy()
+    snapshot = Snapshot("frame", frame)
+    assert not any(snapshot.differs() for _ in range(3))
+    frame.iloc[0, 0] = "a" if frame.iloc[0, 0] == "b" else "b"
+    assert snapshot.differs()
+
+
 def test_a_change_beyond_the_exact_part_is_found(monkeypatch):
     monkeypatch.setattr(snapshots, "EXACT_BYTES_MAX", 1000)
     table = np.zeros(1000)

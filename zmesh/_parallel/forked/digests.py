@@ -9,6 +9,7 @@ from zmesh._base import pickling
 from zmesh._base.checksums import checksum_of
 from zmesh._runtime.values import reducers
 from zmesh._runtime.values.scanning import Outline, by_class, scan
+from zmesh._runtime.values.snapshots import ARROW
 from zmesh._runtime.values.snapshots import outline_of as outline_in_process
 
 EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a checksum of each later chunk
@@ -44,7 +45,7 @@ def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int]
 
 def outline_of(value: Any) -> Any:
     """Arrow's values are immutable, but a new one may have the id() of one that was deleted after the fork."""
-    return NotImplemented if type(value).__module__ == "pyarrow.lib" else outline_in_process(value)
+    return NotImplemented if type(value).__module__ == ARROW else outline_in_process(value)
 
 
 def _digest(

@@ -25,7 +25,7 @@ from zmesh.exceptions import SerializationError
 CHEAP_S = 0.00025  # a function's cheapest variables are compared before every call, for up to this long in all
 BUDGET_SHARE = 0.2  # the share of the elapsed time that this process may spend comparing the others
 BUDGET_MIN_S, BUDGET_MAX_S = 0.2, 1.0  # the budget at the start, and the most that can be saved up
-EXACT_BYTES_MAX = 128 << 20  # a snapshot keeps this many bytes of a pickle, and only a checksum of each later chunk
+EXACT_BYTES_MAX = 16 << 20  # a snapshot keeps this many bytes of a pickle, and only a checksum of each later chunk
 PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
 PLAIN_BYTE_S = 1e-8  # about the time that each of their bytes takes, which is too short to measure reliably
 
@@ -52,7 +52,10 @@ _BY_IDENTITY = (
 _SCALARS = frozenset((bool, int, float, complex, str, bytes, range, object, type(None)))
 _HANDLE_MODULES = ("zmesh.actor", "zmesh.dag", "zmesh.remote_function")
 # Instances of classes from these modules are compared by identity. A logger is mutable, but only its name is pickled.
-_IMMUTABLE_MODULES = ("pyarrow.lib", "typing", "re", "logging")
+_IMMUTABLE_MODULES = ("typing", "re", "logging")
+# All of Arrow's values are immutable. But inside a value, only its tables are compared by identity: pandas, for
+# example, creates new arrays each time that it is pickled.
+ARROW, _ARROW_TABLES = "pyarrow.lib", ("Table", "RecordBatch")
 
 
 class _Calls:
@@ -75,7 +78,7 @@ def is_constant(value: Any) -> bool:
         return is_constant(value.__self__)
     if _is_handle(cls):
         return is_constant(_wrapped_by(value))
-    return cls in _SCALARS or reducers.is_singleton(value) or _is_compared_by_identity(value)
+    return cls in _SCALARS or cls.__module__ == ARROW or reducers.is_singleton(value) or _is_compared_by_identity(value)
 
 
 def _is_handle(cls: type[Any]) -> bool:
@@ -85,6 +88,8 @@ def _is_handle(cls: type[Any]) -> bool:
 
 def _is_compared_by_identity(value: Any) -> bool:
     cls = type(value)
+    if cls.__module__ == ARROW:
+        return cls.__name__ in _ARROW_TABLES
     return issubclass(cls, _BY_IDENTITY) or cls.__module__ in _IMMUTABLE_MODULES or is_global_generator(value)
 
 
