@@ -74,6 +74,18 @@ def test_pools_send_a_repeated_argument_at_most_twice(cluster, call):
     assert megabytes_through_driver(cluster, f"{POOLS}assert list({call}) == [x[0]] * 24") < 5
 
 
+def test_a_pool_sends_a_global_array_at_most_once_to_each_host_however_often_other_variables_change(cluster):
+    code = """
+x = noise(4)
+def read(n):
+    return time.sleep(0.05) or x[step]
+with zmesh.Executor() as executor:
+    for step in range(5):
+        assert list(executor.map(read, range(8))) == [x[step]] * 8
+"""
+    assert megabytes_through_driver(cluster, code) < 9
+
+
 def test_threads_that_pass_the_same_argument_at_once_send_it_once(cluster):
     code = """
 import concurrent.futures, threading

@@ -325,6 +325,38 @@ def test_script_functions_see_globals_set_by_the_initializer() -> None:
     assert done.stdout == "[(7, {'limit': 7}), 14, 21]\n"
 
 
+LARGE_GLOBALS = """
+import numpy as np, zmesh
+
+first, second, small, step = np.zeros(1 << 20), np.zeros(1 << 20), np.zeros(3), 1
+
+def add():
+    first[0] += step
+    small[0] += step
+    return int(first[0]), int(first[1]), int(second[0]), int(small[0])
+
+def stored():
+    return sum(row["size"] > 1 << 20 for row in zmesh.util.state.list_objects())
+
+with zmesh.Executor(max_workers=1, options={"num_cpus": 1}) as executor:
+    print(executor.submit(add).result(), executor.submit(add).result())
+    step = 10
+    print(executor.submit(add).result(), stored())
+    first[1] = 7
+    print(executor.submit(add).result(), first[0], small[0])
+    zmesh.shutdown()
+    print(executor.submit(add).result())
+"""
+
+
+def test_a_large_global_array_is_stored_once_and_private_to_each_worker():
+    command = [sys.executable, "-c", LARGE_GLOBALS]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    lines = done.stdout.splitlines()
+    assert lines[:3] == ["(1, 0, 0, 1) (2, 0, 0, 2)", "(12, 0, 0, 12) 1", "(10, 7, 0, 22) 0.0 0.0"], done.stderr
+    assert lines[3:] == ["(10, 7, 0, 10)"], done.stderr
+
+
 def test_a_failed_initializer_breaks_the_pool() -> None:
     with zmesh.Executor(max_workers=1, initializer=int, initargs=("x",)) as executor:
         for future in [executor.submit(double, 1), executor.submit(double, 2)]:

@@ -14,7 +14,8 @@ from zmesh._base.own_work import own_work
 from zmesh._core.output.lines import POOL_CALL
 from zmesh._core.records import Entry
 from zmesh._parallel.actors.placement import OnNode
-from zmesh._parallel.callables import Captured, Pickled
+from zmesh._parallel.actors.worker import SentCode
+from zmesh._parallel.callables import Captured
 from zmesh._parallel.calls import Call, Worker
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._wire.ids import NODE_ID_BYTES
@@ -81,7 +82,7 @@ class WorkerProxy:
         self._created_s = monotonic()
         self._function: Captured | None = None  # the callable that the worker has cached
         self._has_function = False  # whether it is known to have loaded that
-        self._code: Pickled | None = None  # the code that it is known to have loaded
+        self._code: SentCode | None = None  # the code that it is known to have loaded
 
     def send(self, call: Call) -> "ObjectRef[Any]":
         """Send a call, and return the ref of its result."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from zmesh._api import functions as api
 from zmesh._api.internal import node_info
 from zmesh._base.own_work import own_work
-from zmesh._parallel.callables import Pickled, Rest, Restorer
+from zmesh._parallel.callables import Rest, Restorer
 from zmesh._parallel.calls import become_worker
 from zmesh._parallel.memmaps import check_write
 from zmesh._runtime.program import library_settings, warning_filters
@@ -23,6 +23,18 @@ from zmesh.exceptions import ConfigError, StoreFullError
 
 class WorkerExit(Exception):
     """Carries a SystemExit to the caller. Raised as itself, it would stop the worker."""
+
+
+class SentCode(NamedTuple):
+    """The pickle of a callable's functions and classes, and the refs inside it.
+
+    Attributes:
+        buffers: The data of each array, or a ref to that, which a worker maps copy-on-write, as a fork would.
+    """
+
+    data: bytes
+    refs: list[Any]
+    buffers: list[Any]
 
 
 class Inherited(NamedTuple):
@@ -41,8 +53,7 @@ class Inherited(NamedTuple):
         for item in items:
             if isinstance(item, str):
                 raise StoreFullError(item)
-        values = iter(api.get([item for item in items if isinstance(item, ObjectRef)]))
-        return [next(values) if isinstance(item, ObjectRef) else item for item in items]
+        return _values_of(items)
 
     def install(self) -> Callable[[], contextlib.AbstractContextManager[None]]:
         """Apply the state to this process. Return the context in which to unpickle the program's code."""
@@ -78,7 +89,7 @@ class Worker:
         self._number = 0
         self._is_calling = self._has_called = self._was_interrupted = False
         self._on_interrupt = signal.getsignal(signal.SIGINT)  # before the initializer may replace it
-        self._code: Pickled | None = None  # keeps its refs alive
+        self._code: SentCode | None = None  # keeps its refs alive
         self._parts: list[Any] = []
         self._restorer = Restorer(self._load)
         pool_globals.start()
@@ -111,7 +122,7 @@ class Worker:
     def call_with(
         self,
         number: int,
-        sent: tuple[Pickled | None, Rest] | None,
+        sent: tuple[SentCode | None, Rest] | None,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
@@ -120,8 +131,9 @@ class Worker:
             self._number = 0
             code, rest = sent
             if code is not None:  # otherwise it is that of the previous callable, or there is none
+                buffers = _values_of(code.buffers)
                 with self._importing():
-                    self._code, self._parts = code, list(pickle.loads(code.data))
+                    self._code, self._parts = code, list(pickle.loads(code.data, buffers=buffers))
             self._restorer.receive(self._parts[0] if rest is None else rest)
             self._number = number
         values = {name: value_of(one) for name, one in kwargs.items()}
@@ -152,6 +164,12 @@ class Worker:
             from zmesh._runtime.worker import exit_handlers
 
             exit_handlers.finish_pool_worker()
+
+
+def _values_of(items: list[Any]) -> list[Any]:
+    """Like `value_of` for each item, but all transfers start at once."""
+    values = iter(api.get([item for item in items if isinstance(item, ObjectRef)]))
+    return [next(values) if isinstance(item, ObjectRef) else item for item in items]
 
 
 def value_of(argument: Any) -> Any:
