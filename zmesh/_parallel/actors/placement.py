@@ -34,7 +34,7 @@ class OnNode(NamedTuple):
 
 @functools.lru_cache(16)
 def _preloading(modules: tuple[str, ...]) -> type[Worker]:
-    return type(Worker.__name__, (Worker,), {"__preload__": modules})
+    return type(Worker.__name__, (Worker,), {"__preload__": (Worker.__module__, *modules)})
 
 
 class Placement:
@@ -47,7 +47,7 @@ class Placement:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = {"num_cpus": 0, "scheduling_strategy": "SPREAD", **options}
-        self._use(Worker)
+        self._use(_preloading(()))
         self._knows_work = False
         is_tied = any(options.get(name) for name in (*_STRATEGY_OPTIONS, "label_selector"))
         self.is_automatic = not is_tied and not any(options.get(name) for name in _PLACING_OPTIONS)
