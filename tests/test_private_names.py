@@ -17,7 +17,6 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "private", "name"),
     [
-        ("zmesh.util.joblib", "joblib._parallel_backends", "AutoBatchingMixin"),
         ("zmesh.util.dask", "dask._task_spec", "fuse_linear_task_spec"),
     ],
 )

@@ -10,7 +10,7 @@ OVERHEAD_SHARE_MAX = 0.1  # of a chunk's duration. Sending is slow if all items 
 
 
 class ChunkSizer:
-    """Follows the durations of recent chunks, for `Pool.map`, `zmesh.map` and the shell.
+    """Follows the durations of recent chunks, for `Pool.map`, `zmesh.map`, joblib and the shell.
 
     Args:
         chunk_s: The target duration of a chunk.

@@ -18,6 +18,7 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._parallel.actors.capturing import edited_modules
 from zmesh._parallel.actors.worker import value_of
+from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of
@@ -26,7 +27,7 @@ from zmesh.runtime_context import get_runtime_context
 from zmesh.util._private_api import private_api
 
 with private_api("joblib", "1.6"):
-    from joblib._parallel_backends import AutoBatchingMixin, FallbackToBackend, SequentialBackend
+    from joblib._parallel_backends import FallbackToBackend, SequentialBackend
 
 if not hasattr(ParallelBackendBase, "submit"):
     raise ImportError(f"zmesh needs joblib 1.5 or later, but {joblib.__version__} is installed: pip install -U joblib")
@@ -35,7 +36,8 @@ __all__ = ["register", "register_ray"]
 
 SHARED_BYTES = 64 * 1024  # an array or table of this size is put once, for all calls that take it
 IDLE_S = 30.0  # in a mesh with pools, idle workers exit after this time, because they keep hosts from being stopped
-SHORT_CALL_S = 0.5
+BATCH_S = 0.06  # of the calls alone. To send a batch takes 0.3 ms, and short ones keep all workers busy to the end
+SHORT_CALL_S = 0.5  # see `retrieval_context`
 _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
 _SCALARS = frozenset((bool, int, float, str, type(None)))
 
@@ -64,16 +66,12 @@ def register_ray() -> None:
     joblib.register_parallel_backend("ray", MeshBackend)
 
 
-class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
+class MeshBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
     """The backend that joblib calls. Each `Parallel` has one, with a pool of workers for its exclusive use."""
 
     default_n_jobs = -1
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
-
-    # Of the calls alone. To send a batch takes 0.3 ms, and short ones keep all workers busy to the end.
-    MIN_IDEAL_BATCH_DURATION = 0.04
-    MAX_IDEAL_BATCH_DURATION = 0.4
 
     _workers: Executor | None = None
 
@@ -92,7 +90,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def configure(self, n_jobs: int | None = 1, parallel: Any = None, **given: Any) -> int:
         """Acquire workers and return their number. `initializer` and `initargs` are as for an Executor."""
-        self.parallel = parallel
+        self.parallel, self._sizer = parallel, ChunkSizer(BATCH_S)
         given = self.backend_kwargs | given
         count = self.effective_n_jobs(n_jobs)
         if count == 1:
@@ -163,11 +161,13 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         results, seconds = out.result()
         if (workers := self._workers) is not None:  # a batch must also outweigh a distant client's round trip
             seconds /= max(1.0, workers._engines.distance / 4)
-        super().batch_completed(len(results), seconds)
+        if len(results) == self._sizer.size:  # it grows once per round, since a batch cannot give calls back
+            self._sizer.record(seconds, len(results))
         return list(results)
 
-    def batch_completed(self, batch_size: int, duration: float) -> None:
-        """Do nothing. This duration includes queueing, so on a busy machine it would keep batches small."""
+    def compute_batch_size(self) -> int:
+        """Return the number of calls for the next batches."""
+        return self._sizer.size
 
     def terminate(self) -> None:
         """Keep the workers for reuse by the next `Parallel`."""
@@ -178,7 +178,6 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
                 _idle_executors[self._kind] = workers, self._given
                 if self._has_pools:
                     _expire_later()
-        self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Kill the workers, along with their running calls."""
