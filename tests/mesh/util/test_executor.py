@@ -330,7 +330,10 @@ import numpy as np, zmesh
 
 first, second, small, step = np.zeros(1 << 20), np.zeros(1 << 20), np.zeros(3), 1
 
+frozen = np.broadcast_to(second, second.shape)  # it has the same data, and comes first
+
 def add():
+    frozen[0]
     first[0] += step
     small[0] += step
     return int(first[0]), int(first[1]), int(second[0]), int(small[0])
@@ -353,8 +356,22 @@ def test_a_large_global_array_is_stored_once_and_private_to_each_worker():
     command = [sys.executable, "-c", LARGE_GLOBALS]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     lines = done.stdout.splitlines()
-    assert lines[:3] == ["(1, 0, 0, 1) (2, 0, 0, 2)", "(12, 0, 0, 12) 1", "(10, 7, 0, 22) 0.0 0.0"], done.stderr
+    assert lines[:3] == ["(1, 0, 0, 1) (2, 0, 0, 2)", "(12, 0, 0, 12) 2", "(10, 7, 0, 22) 0.0 0.0"], done.stderr
     assert lines[3:] == ["(10, 7, 0, 10)"], done.stderr
+
+
+@pytest.mark.parametrize("end", ["shutdown", "kill_workers"])
+@pytest.mark.parametrize("call", [(id, threading.Lock()), (threading.Lock,), (int, "x")])
+def test_a_failed_future_does_not_keep_its_worker(call, end, capfd):
+    until(lambda: zmesh.available_resources().get("CPU") == 2)
+    executor = zmesh.Executor(1, options={"num_cpus": 2})
+    future = executor.submit(*call)
+    assert future.exception() is not None
+    getattr(executor, end)()
+    with zmesh.Executor(1, options={"num_cpus": 2}) as other:
+        assert other.submit(double, 2).result(timeout=60) == 4
+    assert future.done()
+    assert capfd.readouterr().err == ""
 
 
 def test_a_failed_initializer_breaks_the_pool() -> None:

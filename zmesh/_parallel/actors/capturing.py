@@ -18,7 +18,7 @@ from zmesh._runtime.values.snapshots import is_constant
 
 STORED_BYTES_MIN = 1 << 20  # of a larger array, the workers of a host share one copy
 
-type _Stored = dict[tuple[int, int], ObjectRef[Any]]  # by the size and the checksum
+type _Stored = dict[tuple[bool, int, int], ObjectRef[Any]]  # by (whether it is read-only, size, checksum)
 
 
 class _Code(NamedTuple):
@@ -105,7 +105,7 @@ class ActorCapturer(Capturer):
         """Copy the data of an array. A large one is stored, unless other code has it already, and added to `stored`."""
         if len(data) < STORED_BYTES_MIN:
             return bytearray(data)
-        key = len(data), checksum_of(data)
+        key = data.readonly, len(data), checksum_of(data)
         tables = [stored, *(code.stored for code in list(self._codes.values()) if not code.is_lost)]
         known = [table[key] for table in tables if key in table]
         stored[key] = known[0] if known else api.put(PickleBuffer(data))

@@ -82,6 +82,7 @@ class WorkerProxy:
         self._created_s = monotonic()
         self._function: Captured | None = None  # the callable that the worker has cached
         self._has_function = False  # whether it is known to have loaded that
+        self._has_failed = False
         self._code: SentCode | None = None  # the code that it is known to have loaded
 
     def send(self, call: Call) -> "ObjectRef[Any]":
@@ -131,6 +132,7 @@ class WorkerProxy:
 
     def failed(self) -> None:
         """Record that a call failed or was withdrawn, so the worker may never load the callable sent with it."""
+        self._has_failed = True
         if not self._has_function:
             self._function = None
 
@@ -157,6 +159,12 @@ class WorkerProxy:
     def finish(self) -> "ObjectRef[Any] | None":
         """Have the worker do what a process does at exit. Return the ref of that call, or None if it is not running."""
         return self._actor.finish.remote() if self.is_up else None
+
+    def release(self) -> None:
+        """Have the worker exit. Deleting this object is enough, unless the traceback of an error may refer to it."""
+        if self._has_failed:
+            with contextlib.suppress(MeshError):  # zmesh was shut down, or this is a forked child
+                self._actor.__zmesh_terminate__.remote()
 
     @property
     def is_leaking(self) -> bool:

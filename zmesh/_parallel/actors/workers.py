@@ -117,10 +117,11 @@ class ActorWorkers:
         return bool(refs)
 
     def end(self, worker: Worker) -> None:
-        """See `Workers`. The actor exits when its handle is deleted."""
+        """See `Workers`."""
         proxy = self._proxies.pop(worker)
         if not self._outcomes.is_killed:
             self._exits.begin(proxy)
+        proxy.release()
 
     def close(self) -> None:
         """See `Workers`."""
