@@ -17,6 +17,7 @@ from perf.support.table import OURS, Round, print_table, rotated
 from perf.workloads import whole_programs as workloads
 
 ORIGINAL = "Original"
+INIT = "import zmesh; zmesh.init('local')\n"
 
 
 def run(text: str, folder: Path, *, counts_cpu: bool) -> tuple[float, str]:
@@ -53,12 +54,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("words", nargs="*")
     parser.add_argument("--data", action="store_true", help="run the pipelines of Data instead of the pools")
+    parser.add_argument("--init", action="store_true", help="begin with zmesh.init(), so that workers are actors")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--cpu", action="store_true", help="measure CPU time, which a busy machine distorts less")
     given = parser.parse_args()
     programs = workloads.DATA if given.data else workloads.POOLS
     if given.words:
         programs = {title: programs[title] for title in programs if any(word in title for word in given.words)}
+    if given.init:
+        programs = {f"{title}, with `init`": one._replace(ours=INIT + one.ours) for title, one in programs.items()}
     with tempfile.TemporaryDirectory() as folder:
         if given.data:
             run(workloads.MAKE_INPUTS, Path(folder), counts_cpu=False)

@@ -40,6 +40,10 @@ _GRID = "import numpy as np; grid = np.ones((5000, 5000))", "grid[x % 2].sum()"
 _INDEX = "index = {n: str(n) for n in range(1_000_000)}", "index[x]"
 _SCIPY = "from scipy import stats", "round(stats.norm.cdf(x), 3)"
 _FRAME = "import pandas as pd", "int(pd.Series(range(x)).sum())"
+_TABLE = (
+    "import pandas as pd; table = pd.DataFrame({'shop': ['Ulm', 'Rome'] * 500_000, 'price': range(1_000_000)})",
+    "int(table.price.values[x::200].sum())",
+)
 _ARRAYS = "import numpy as np; arrays = [np.full(2_000_000, float(n)) for n in range(8)] * 6"
 _POINT = "import dataclasses\n@dataclasses.dataclass\nclass Point: x: int; y: int"
 _LISTS = "; ".join(f"t{n} = list(range({n}, 200_000))" for n in range(8)), " + ".join(f"t{n}[x % 2]" for n in range(8))
@@ -72,6 +76,13 @@ POOLS = {
     "The same in 100 maps": _pool(POOL, *_GRID, "[max(pool.map(job, range(4))) for _ in range(100)]"),
     "A global dict": _pool(EXECUTOR, *_INDEX, _MAP),
     "The same in 1,000 `apply` calls": _pool(POOL, *_INDEX, "max(pool.apply(job, [n]) for n in range(1000))"),
+    "A global DataFrame in 50 maps": _pool(POOL, *_TABLE, f"max({_MAP} for _ in range(50))"),
+    "300,000 global instances in 20 maps": _pool(
+        POOL,
+        f"{_POINT}\npoints = [Point(n, 1) for n in range(300_000)]",
+        "points[x].x",
+        f"max({_MAP} for _ in range(20))",
+    ),
     "A dict in a module": _pool(POOL, "import helpers", "helpers.index[x]", _MAP, module=_INDEX[0]),
     "Eight global lists, 1,000 calls": _pool(POOL, *_LISTS, _ASYNC.format(1000)),
     "SciPy": _pool(POOL, *_SCIPY, _MAP),
