@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
     ("module", "private", "name"),
     [
         ("zmesh.util.dask", "dask._task_spec", "fuse_linear_task_spec"),
+        ("zmesh.util.joblib", "joblib._parallel_backends", "FallbackToBackend"),
     ],
 )
 def test_a_release_without_a_private_name_gets_a_clear_error(monkeypatch, module, private, name):

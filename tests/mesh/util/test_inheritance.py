@@ -243,6 +243,22 @@ print(open(sys.argv[1] + ".log").read())
     assert "later" in ours[0]
 
 
+def test_an_import_that_fails_only_in_a_worker_keeps_its_output(run):
+    module = """
+import logging, multiprocessing
+if multiprocessing.parent_process(): print("a file is missing"); logging.error("no data"); raise ImportError
+def job(): pass
+"""
+    script = """
+import logging; logging.basicConfig(stream=sys.stdout)
+import tools
+with Executor(1) as pool: print(repr(pool.submit(tools.job).exception()))
+"""
+    assert {"a file is missing", "ERROR:root:no data", "ImportError()"} == {
+        *run("zmesh", script, tools=module)[0].splitlines()
+    }
+
+
 def test_a_function_that_is_decorated_after_the_import_raises(run):
     script = """
 import state

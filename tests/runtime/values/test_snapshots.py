@@ -100,29 +100,32 @@ def test_cyclic_values_are_supported():
     assert snapshot.changed()
 
 
-def random_table(rng):
-    """Return a long container, and some lists in it. It may have shared parts, instances and cycles."""
-    shared, lists = [list(range(rng.choice([1, 500])))], []
-    makers = [str, float, lambda n: "x" * 400, lambda n: shared[0], lambda n: Reduced(n), lambda n: {"n": n, "of": {n}}]
-    usual, rare = rng.choice(makers), rng.choice(makers)
-    items = [(rare if rng.random() < 0.01 * (n > 100) else usual)(n) for n in range(rng.choice([999, 3000]))]
-    for _ in range(3):
-        lists.append([1, 0.0, "a"])
-        items[rng.randrange(len(items))] = (lists[-1],)
-    table = rng.choice([list, tuple, lambda items: dict(enumerate(items))])(items)
-    if rng.random() < 0.2:
-        lists[-1].append(table)
-    return table, lists[-1]
+ITEMS = [str, float, lambda n: "x" * 400, lambda n: None, Reduced, lambda n: [0.0], lambda n: {"n": "a"}]
+REPLACEMENTS = [1, 1.0, True, 0.0, -0.0, "0", b"0", np.str_("0"), None, [0.0], Reduced(0)]
 
 
-@pytest.mark.parametrize("seed", range(60))
-def test_a_long_container_has_changed_exactly_if_its_pickle_has(seed):
+def what_a_worker_sees(items):
+    """Return the pickle of each item, and which mutable items are the same object."""
+    first = {}
+    return [
+        (pickle.dumps(item), isinstance(item, list | dict | Reduced) and first.setdefault(id(item), index))
+        for index, item in enumerate(items)
+    ]
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_every_change_of_a_long_container_is_found(seed):
     rng = random.Random(seed)
-    table, part = random_table(rng)
-    before, snapshot = pickle.dumps(table), Snapshot("table", table)
-    index, new = rng.choice([(0, 1), (0, True), (0, 1.0), (1, -0.0), (1, 0.0), (2, "b"), (2, b"a"), (2, Reduced())])
-    part[index] = new
-    assert snapshot.differs() == (pickle.dumps(table) != before)
+    usual, rare = rng.choice([str, rng.choice(ITEMS)]), rng.choice([str, rng.choice(ITEMS)])
+    items = [(rare if n > 100 and rng.random() < 0.1 else usual)(n) for n in range(rng.choice([999, 2000]))]
+    table = rng.choice([items, dict(enumerate(items))])
+    snapshot = Snapshot("table", table)
+    for _ in range(5):
+        assert not snapshot.differs()
+        before, index = what_a_worker_sees(items), rng.choice([0, rng.randrange(len(items))])
+        table[index] = items[index] = rng.choice([rng.choice(REPLACEMENTS), rng.choice(items)])
+        assert snapshot.differs() or what_a_worker_sees(items) == before
+        snapshot = Snapshot("table", table)
 
 
 def test_the_global_generator_is_compared_by_identity_behind_another_of_its_class():

@@ -15,6 +15,7 @@ import os
 import select
 import sys
 from collections.abc import Callable
+from functools import partial
 from threading import RLock, get_ident
 from time import monotonic, sleep
 from typing import Any
@@ -23,7 +24,7 @@ from zmesh import _system
 from zmesh._core.output.lines import RECORD, mark, task_mark
 from zmesh._core.output.writers import Writers
 from zmesh._core.tasks.execution import Running
-from zmesh._runtime.program.silence import silent_threads
+from zmesh._runtime.program.silence import withheld
 from zmesh._wire.ids import task_id
 
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
@@ -69,7 +70,8 @@ class _Lines(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         """Write the complete lines in `data`, and buffer the rest. Blocks while the pipe is full."""
-        if get_ident() in silent_threads:
+        if get_ident() in withheld:
+            withheld[get_ident()].append(partial(self.write, bytes(data)))
             return len(data)
         unfinished, key = self._output.unfinished, (self._fd, get_ident())
         text = unfinished.pop(key, b"") + bytes(data)
@@ -179,7 +181,8 @@ class WorkerOutput:
         """Write a pickled log record for the driver, in markers so small that the pipe never splits or mixes them."""
         from zmesh._runtime.output.log_records import pack
 
-        if get_ident() in silent_threads:
+        if get_ident() in withheld:
+            withheld[get_ident()].append(partial(self.send_record, record))
             return
         self._writers.note()
         text, function = binascii.b2a_base64(pack(record), newline=False).decode(), self._function[:NAME_LENGTH_MAX]

@@ -1,17 +1,24 @@
 """Drops what a pool's worker prints and logs while it repeats an import of the program. A fork would import nothing."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from threading import get_ident
 
-silent_threads: list[int] = []
+withheld: dict[int, list[Callable[[], object]]] = {}  # the writes of each silenced thread
 
 
 @contextlib.contextmanager
 def silenced() -> Iterator[None]:
-    """Drop this thread's log records, and what it writes to the worker's `sys.stdout` and `sys.stderr`."""
-    silent_threads.append(thread := get_ident())
+    """Withhold this thread's log records and Python's output. Write them if the block raises, as they may say why."""
+    if (thread := get_ident()) in withheld:
+        yield
+        return
+    withheld[thread] = []
     try:
         yield
+    except BaseException:
+        for write in withheld.pop(thread):
+            write()
+        raise
     finally:
-        silent_threads.remove(thread)
+        withheld.pop(thread, None)

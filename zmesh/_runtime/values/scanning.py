@@ -1,22 +1,19 @@
 """Pickles a value in order to compare or hash it. The pickle is never loaded."""
 
-import contextlib
 import pickle
 import types
 from collections import deque
 from collections.abc import Callable
-from itertools import islice
-from typing import Any, NoReturn
+from operator import length_hint
+from typing import Any
 
 from zmesh._base.pickling import DispatchTable
 from zmesh._runtime.values.reducers import is_ordinary
 from zmesh._runtime.values.state import THREAD
 
-# A long container of built-in values is pickled without a memo, which is several times as fast. An object that it has
-# twice is then written twice, so this is given up if the items get much larger than the first ones are with a memo.
-TABLE_ITEMS_MIN, SAMPLE_ITEMS = 1_000, 32
-GROWTH_MAX, ITEM_BYTES_MAX = 6, 256
-REFERENCE_BYTES = 2  # in a pickle, of an object that it already has
+TABLE_ITEMS_MIN = 1_000  # a table of this many strings is pickled without a memo, which is three times as fast
+TABLE_ITEM_LENGTH_MAX = 128  # on average. Without a memo, a shared string is repeated, so there must be a limit
+_SCALARS = frozenset((bool, int, float, str, type(None)))
 
 type Outline = Callable[[Any], Any]
 
@@ -41,13 +38,9 @@ def scan(
         write_buffer: Gets the data of each array, without a copy. If it returns True, the data goes to `write` too.
         memo: Receives the objects that were pickled, by their id(), even if pickling fails.
     """
-    if memo is None and (chunks := _chunks_of_table(value)) is not None:
-        for chunk in chunks:
-            write(memoryview(chunk))
-        return
     file = types.SimpleNamespace(write=lambda data: write(pickle.PickleBuffer(data).raw()))
     pickler = _Pickler(file, 5, buffer_callback=lambda buffer: write_buffer(buffer.raw()))
-    pickler.dispatch_table = reducers
+    pickler.dispatch_table, pickler.fast = reducers, memo is None and _is_table_of_strings(value)
     pickler.reducer_override = outline  # type: ignore[method-assign]
     THREAD.ref_lists.append(deque(maxlen=0))  # not a list, since this pickle is not sent
     try:
@@ -73,40 +66,13 @@ def by_class(outline: Outline) -> Outline:
     return remembering
 
 
-def _chunks_of_table(value: Any) -> list[bytes] | None:
-    """Return the pickle of a long container of built-in values, or None for any other value."""
+def _is_table_of_strings(value: Any) -> bool:
+    """Return whether a value is a long container of scalars that begins with a string. Numbers never use the memo."""
     if type(value) not in (dict, list, tuple, set, frozenset) or len(value) < TABLE_ITEMS_MIN:
-        return None
-    with contextlib.suppress(OverflowError, ValueError, RuntimeError):  # the last two also stand for cycles
-        sample = list(islice(value.items() if type(value) is dict else value, 2 * SAMPLE_ITEMS))
-        added_bytes = _size_with_memo(sample) - _size_with_memo(sample[:SAMPLE_ITEMS])  # without what all items share
-        if added_bytes > REFERENCE_BYTES * SAMPLE_ITEMS:  # otherwise the memo stays small, and costs little
-            item_bytes_max = min(ITEM_BYTES_MAX, GROWTH_MAX * added_bytes / SAMPLE_ITEMS)
-            return _plain_chunks(value, item_bytes_max * len(value), has_memo=False)
-    return None
-
-
-def _size_with_memo(items: list[Any]) -> int:
-    return sum(map(len, _plain_chunks(items, len(items) * ITEM_BYTES_MAX, has_memo=True)))
-
-
-def _plain_chunks(value: Any, bytes_left: float, *, has_memo: bool) -> list[bytes]:
-    """Pickle built-in values. Raise ValueError for any other, and OverflowError for too large a pickle."""
-    chunks: list[bytes] = []
-
-    def append(data: bytes) -> None:
-        nonlocal bytes_left
-        bytes_left -= len(data)
-        if bytes_left < 0:
-            raise OverflowError
-        chunks.append(data)
-
-    pickler = _Pickler(types.SimpleNamespace(write=append), 5, buffer_callback=_refuse)
-    pickler.fast = not has_memo
-    pickler.reducer_override = _refuse  # type: ignore[method-assign]
-    pickler.dump(value)
-    return chunks
-
-
-def _refuse(_: object) -> NoReturn:
-    raise ValueError
+        return False
+    columns = (value, value.values()) if type(value) is dict else (value,)
+    if not any(type(next(iter(column))) is str for column in columns):
+        return False
+    if not all(_SCALARS.issuperset(map(type, column)) for column in columns):
+        return False
+    return type(value) in (set, frozenset) or sum(map(length_hint, columns[-1])) <= TABLE_ITEM_LENGTH_MAX * len(value)

@@ -53,9 +53,9 @@ _SCALARS = frozenset((bool, int, float, complex, str, bytes, range, object, type
 _HANDLE_MODULES = ("zmesh.actor", "zmesh.dag", "zmesh.remote_function")
 # Instances of classes from these modules are compared by identity. A logger is mutable, but only its name is pickled.
 _IMMUTABLE_MODULES = ("typing", "re", "logging")
-# All of Arrow's values are immutable. But inside a value, only its tables are compared by identity: pandas, for
-# example, creates new arrays each time that it is pickled.
-ARROW, _ARROW_TABLES = "pyarrow.lib", ("Table", "RecordBatch")
+# All of Arrow's values are immutable. But inside a value, only its tables and columns are compared by identity:
+# pandas, for example, creates new arrays each time that it is pickled.
+ARROW, _ARROW_TABLES = "pyarrow.lib", ("Table", "RecordBatch", "ChunkedArray")
 
 
 class _Calls:
