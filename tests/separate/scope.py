@@ -58,7 +58,10 @@ ONE_HOST_BY_SOURCE = {
 }
 # {reason: how the IDs of the tests begin}
 ONE_HOST = {
-    "they test the workers of a machine without a mesh": ("tests/mesh/util/test_forked.py",),
+    "they test the workers of a machine without a mesh": (
+        "tests/mesh/util/test_forked.py",
+        "tests/mesh/util/test_inheritance.py::test_writes_to_shared_memory",
+    ),
     "a task needs all CPUs of the mesh, which are divided between two hosts": (
         "tests/data/test_processes.py::test_actor_pools_of_all_steps_and_runs_leave_enough_cpus",
         "tests/data/test_processes.py::test_a_dataset_limits_the_threads_of_polars",

@@ -1,5 +1,6 @@
 """`Process`: the interface of `multiprocessing.Process`, on any host. Each is the only call of an Executor."""
 
+import contextlib
 import copy
 import itertools
 import multiprocessing
@@ -14,6 +15,7 @@ from typing import Any
 
 from zmesh._api import internal
 from zmesh._base.tracebacks import ended_by_ctrl_c
+from zmesh._parallel import memmaps
 from zmesh._parallel.executor import Executor
 from zmesh._runtime.values import main_module
 
@@ -138,7 +140,8 @@ class _Run:
         settings.awaits_calls = settings.awaits_workers = False  # the program's exit handlers may be what ends it
         settings.is_interruptible = True
         self._signal = 0  # with which it was killed
-        captured: Any = self._executor._engines.capture(partial(_bootstrap, copy.copy(process)))
+        with memmaps.inheriting() if settings.inherits else contextlib.nullcontext():
+            captured: Any = self._executor._engines.capture(partial(_bootstrap, copy.copy(process)))
         if captured.error is not None:
             raise captured.error
         self._future = self._executor.submit(captured)

@@ -172,12 +172,16 @@ def map_shared(fd: int, size: int, offset: int = 0) -> Any:
     return mmap.mmap(fd, size, mmap.MAP_SHARED | _NO_RESERVE, offset=offset, trackfd=False)
 
 
+class _PrivateMap(mmap.mmap):
+    """Nothing else tells such a map from one that is shared."""
+
+
 def map_private(fd: int, size: int, offset: int = 0) -> Any:
     """Map a range of a file copy-on-write; read-only if the system limits private memory."""
     try:
-        return mmap.mmap(fd, size, _COPY_ON_WRITE, offset=offset, trackfd=False)
+        return _PrivateMap(fd, size, _COPY_ON_WRITE, offset=offset, trackfd=False)
     except OSError:  # a read-only mapping does not count as private memory
-        return mmap.mmap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ, offset=offset)
+        return _PrivateMap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ, offset=offset)
 
 
 def _address(memory: Any, start: int) -> Any:

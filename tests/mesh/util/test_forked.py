@@ -463,6 +463,31 @@ def test_a_change_is_found_in_a_table_with_shared_cyclic_or_other_parts(run, ite
     """)
 
 
+def test_functions_with_any_constant_are_compared(run):
+    run("""
+        with Pool(1) as pool:
+            for text in "x[:2]", "x[:1]", "-1", "-2", "1", "1.0", "...", "[1j for _ in x[::2]]", "x in {'a', b'b'}":
+                exec(f"def function(x): return {text}")
+                for _ in range(2):
+                    assert repr(pool.apply(function, ["abc"])) == repr(function("abc"))
+    """)
+
+
+def test_arrays_that_have_changed_together_stay_views_of_each_other(run):
+    run("""
+        import numpy
+        grid = numpy.zeros(100_000)
+        inner = grid[1:-1]
+        def add():
+            inner[0] += 1
+            return grid[1], grid[2]
+        with Pool(1) as pool:
+            for step in range(3):
+                grid[2] = step
+                assert pool.apply(add) == (1, step)
+    """)
+
+
 def test_a_table_whose_rows_are_no_longer_shared_has_changed(run):
     run("""
         table = ["first", *[[0]] * 2000]

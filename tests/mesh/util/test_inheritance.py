@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from zmesh._system import IS_LINUX
+
 HEADER = """
 import concurrent.futures, functools, multiprocessing, sys, warnings
 if sys.argv[1] == "fork":
@@ -469,6 +471,99 @@ with {pool}(2, initializer=keep, initargs=(whole[2],)) as pool:
     assert run("zmesh", script) == run("fork", script) == ("[ 6. 15. 15.  0.]\n[12. 15. 15.  0.]\n", "")
 
 
+SHARED_MEMORY = {
+    "RawArray": "out = numpy.frombuffer(multiprocessing.RawArray('d', 4))",
+    "ctypes": "out = multiprocessing.RawArray('d', 4)",
+    "Array": "out = numpy.ctypeslib.as_array(multiprocessing.Array('d', 8).get_obj())[::2]",
+    "mmap": "out = numpy.frombuffer(mmap.mmap(-1, 32))",
+    "SharedMemory": "memory = shared_memory.SharedMemory(create=True, size=32); memory.unlink()\n"
+    "out = numpy.ndarray(4, buffer=memory.buf)",
+    "torch": "import torch; out = torch.zeros(8).share_memory_()[:4]",
+}
+WAYS_TO_INHERIT = {
+    "global": "def job(n): out[n] += 1\npool = Pool(2)",
+    "initargs": "def keep(given): global kept; kept = given\ndef job(n): kept[n] += 1\npool = Pool(2, keep, [out])",
+    "module": "from tools import job, out\npool = Pool(2)",
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_INHERIT)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[pytest.mark.slow] * (kind == "torch")) for kind in SHARED_MEMORY]
+)
+def test_writes_to_shared_memory_reach_the_program_or_raise(run, kind, way):
+    creation = (
+        f"import mmap, multiprocessing, numpy\nfrom multiprocessing import shared_memory\n{SHARED_MEMORY[kind]}\n"
+    )
+    script = f"""{creation}
+try:
+    exec({WAYS_TO_INHERIT[way]!r})
+    with pool:
+        for _ in range(4): pool.map(job, range(4))
+    print([int(value) for value in out])
+except Exception as error:
+    print(type(error).__name__)
+"""
+    module = creation + "def job(n): out[n] += 1"
+    assert run("zmesh", script, tools=module)[0] == "SerializationError\n"
+    if IS_LINUX:
+        assert run("alone", script, tools=module)[0] == "[4, 4, 4, 4]\n"
+
+
+def test_a_modules_objects_of_multiprocessing_raise_only_when_actors_use_them(run):
+    module = """
+import multiprocessing as standard, zmesh.util.multiprocessing as ours
+count, lock, queue, parts = standard.Value("i"), standard.Lock(), standard.Queue(), {"done": standard.Event(), "n": 1}
+total = ours.Value("i")
+def job(line): exec(line)
+"""
+    script = """
+import tools
+with Executor(1) as pool:
+    for line in "count.value = 1", "with lock: pass", "queue.put(1)", "parts['done'].set()", "total.value = parts['n']":
+        print(type(pool.submit(tools.job, line).exception()).__name__)
+print(tools.total.value)
+"""
+    assert run("zmesh", script, tools=module)[0].split() == ["SerializationError"] * 4 + ["NoneType", "1"]
+
+
+def test_actors_may_read_shared_memory_and_write_to_a_private_map(run):
+    script = """
+import mmap, numpy
+from zmesh.util.multiprocessing import Process
+shared, private = numpy.frombuffer(mmap.mmap(-1, 32)), numpy.frombuffer(mmap.mmap(-1, 32, access=mmap.ACCESS_COPY))
+stored = zmesh.get(zmesh.put(numpy.zeros(100_000)))
+def job(): private[0] = stored[0] = 1; return float(shared[0])
+with Pool(1) as pool:
+    for shared[0] in 1, 2: print(pool.apply(job))
+process = Process(target=lambda array: array.fill(3), args=[shared])
+process.start(), process.join()
+print(process.exitcode)
+"""
+    output, errors = run("zmesh", script)
+    assert output == "1.0\n2.0\n1\n"
+    assert "shared memory" in errors
+
+
+VIEWS = ["@[1:-1]", "@.T", "@[::-1, 1]", "@.reshape(-1, order='A')", "@[2:, ::2]", "@.view('u8')[0]", "@[:1]", "@"]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_global_views_of_one_array_stay_views(run, seed):
+    rng = random.Random(seed)
+    script = "import numpy\n"
+    for number in range(10):
+        shape, order = (rng.choice([4, 40_000]), 4), rng.choice("CF")
+        first, second = (rng.choice(VIEWS).replace("@", f"whole{number}") for _ in range(2))
+        script += f"""
+whole{number} = numpy.arange({shape[0] * 4}.0).reshape({shape}, order={order!r})
+first{number}, second{number} = {first}, {second}
+def job(value): first{number}[...] = value; return second{number}.tolist()[:3], second{number}.flags.writeable
+with Pool(1) as pool: print(str(pool.map(job, [-0.0, 7], 1))[:2000])
+"""
+    assert run("zmesh", script) == run("fork", script)
+
+
 SETTINGS = """
 import csv, decimal, locale, logging, numpy, tempfile
 tempfile.tempdir = '.'
@@ -482,12 +577,14 @@ def look(_):
     return basics, 1 / decimal.Decimal(7), numpy.geterr(), str(numpy.ones(1) / 3)
 """
 LIBRARY_SETTINGS = """
-import matplotlib.style, mpmath, torch
+import matplotlib.style, mpmath, pandas, sklearn, torch
+torch.set_grad_enabled(False), sklearn.set_config(transform_output="pandas"), pandas.set_option("display.precision", 2)
 mpmath.mp.dps = 40
 matplotlib.style.use("ggplot"), torch.set_default_dtype(torch.float64)
 def look(_):
     style = [matplotlib.rcParams[name] for name in ("axes.facecolor", "axes.prop_cycle")]
-    return str(mpmath.sqrt(2)), torch.zeros(1).dtype, style
+    modes = torch.is_grad_enabled(), sklearn.get_config(), str(pandas.Series([1 / 3]))
+    return str(mpmath.sqrt(2)), torch.zeros(1).dtype, style, modes
 """
 
 

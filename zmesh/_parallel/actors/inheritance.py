@@ -8,6 +8,7 @@ from multiprocessing import process
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._parallel import memmaps
 from zmesh._parallel.actors import worker
 from zmesh._parallel.calls import Settings
 from zmesh._runtime.program import library_settings, warning_filters
@@ -56,7 +57,7 @@ class Inheritance:
         from zmesh._runtime.values.module_state import Recorder
 
         recorder = Recorder(lambda data: data if len(data) <= INLINE_BYTES_MAX else self._set_aside(data), self._given)
-        with by_value.for_pool(self._pool), warning_filters.repeating_imports():
+        with by_value.for_pool(self._pool), memmaps.inheriting(), warning_filters.repeating_imports():
             modules = {name: self._set_aside(pickle.dumps(state)) for name, state in recorder.modules()}
         self._refs = recorder.refs
         self._given.clear()  # it would keep the program's values alive

@@ -7,7 +7,7 @@ from typing import Any
 
 from zmesh._base import pickling
 from zmesh._base.checksums import checksum_of
-from zmesh._runtime.values import reducers
+from zmesh._runtime.values import reducers, shared_memory
 from zmesh._runtime.values.scanning import Outline, by_class, scan
 from zmesh._runtime.values.snapshots import ARROW
 from zmesh._runtime.values.snapshots import outline_of as outline_in_process
@@ -45,6 +45,8 @@ def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int]
 
 def outline_of(value: Any) -> Any:
     """Arrow's values are immutable, but a new one may have the id() of one that was deleted after the fork."""
+    if shared_memory.is_shared(value):  # workers see its changes anyway
+        return tuple, shared_memory.location_of(value)
     return NotImplemented if type(value).__module__ == ARROW else outline_in_process(value)
 
 

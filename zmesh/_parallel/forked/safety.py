@@ -75,9 +75,9 @@ def access_mode(fd: int) -> int | None:
 
 
 def _can_be_shared(fd: int, path: str) -> bool:
-    """Databases, writable memory maps, connections, pipes to subprocesses and GPUs cannot."""
+    """Databases, writable memory maps of files, connections, pipes to subprocesses and GPUs cannot."""
     if (mode := access_mode(fd)) is not None:
-        return mode != os.O_RDWR
+        return mode != os.O_RDWR or (path.startswith("/dev/shm/") and path in _system.shared_mappings())
     if path.startswith(("pipe:", "socket:")):
         with contextlib.suppress(OSError):
             return os.get_inheritable(fd)  # then it is from the program's parent, since Python's own are not

@@ -4,7 +4,6 @@ A variable is a global that a call's functions name, an attribute of one of the 
 a name. It is compared by a digest: first with its value in the template, and then with its previous value.
 """
 
-import marshal
 import operator
 import sys
 import types
@@ -16,8 +15,11 @@ from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction
 from zmesh._parallel.forked.digests import digest_of
 from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
+from zmesh._runtime.values import shared_memory
+from zmesh._runtime.values.arrays import overlapping_views
 from zmesh._runtime.values.code_names import assigned_names, global_names
 from zmesh._runtime.values.snapshots import CHEAP_S, budget_allows, changed_in_place, is_constant
+from zmesh._runtime.values.state import THREAD
 from zmesh.exceptions import SerializationError
 
 FREE_COMPARISONS = 1  # how often a large variable is compared before a call even if the budget is used up
@@ -42,10 +44,12 @@ class Update(NamedTuple):
     Attributes:
         versions: None if every variable has that version.
         data: The pickle of {slot: value} for the other versions.
+        buffers: The data of its arrays.
     """
 
     versions: dict[Slot, int] | None
     data: bytes = b""
+    buffers: tuple[Any, ...] = ()
 
 
 def namespace_of(shared: Shared, owner: str | int | None) -> Mapping[Any, Any]:
@@ -62,7 +66,8 @@ def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
     definitions, pending = {}, [value]
     while pending:
         if type(current := pending.pop()) is types.CodeType:  # a new function may get the id() of a deleted one
-            digests.append(marshal.dumps(current, 2))
+            digests.append((hash(current), current.co_code))
+            pending += current.co_consts  # 1 and 1.0 have one hash
             continue
         digest, identities = digest_of(current)
         digests.append(digest)
@@ -274,30 +279,23 @@ class Variables:
         values = {slot: variable.value for slot, variable in variables.items() if variable.version}
         if not values:
             return Update(versions)
-        pickler = _UpdatePickler(self._shared, is_inline=True)
+        pickler = _UpdatePickler(self._shared)
         pickler.by_value = {id(value) for value in values.values() if self._shared.is_captured(value)}
         try:
-            return Update(versions, pickler.dumps(values)[0])
+            with THREAD.using(views=overlapping_views(values.values())):
+                data, buffers = pickler.dumps(values)
+            return Update(versions, data, tuple(map(bytearray, buffers)))
         except Exception as error:
             raise Unsupported(str(error)) from error
 
 
 class _UpdatePickler(Pickler):
     def reducer_override(self, value: Any) -> Any:
-        if _is_view_of_memmap(value):
-            raise TypeError("writes to a copy of a memory map would be lost")
+        if shared_memory.is_shared(value):
+            raise TypeError("writes to a copy of shared memory would be lost")
         if type(value) is CachedFunction and id(value) in self.by_value:
             raise TypeError("a worker would not find a new cached function by its name")
         return super().reducer_override(value)
-
-
-def _is_view_of_memmap(value: Any) -> bool:
-    numpy = sys.modules.get("numpy")
-    while numpy is not None and isinstance(value, numpy.ndarray):
-        if isinstance(value, numpy.memmap):
-            return True
-        value = value.base
-    return False
 
 
 class Heir:
@@ -336,7 +334,7 @@ class Heir:
         outdated = [
             slot for slot in versions if versions[slot] != self._versions.get(slot, 0) and slot not in self._pinned
         ]
-        values = self._shared.loads(update.data) if any(versions[slot] for slot in outdated) else {}
+        values = self._shared.loads(update.data, [*update.buffers]) if any(versions[slot] for slot in outdated) else {}
         for slot in outdated:
             owner, name = slot
             inherited = self._inherited.setdefault(slot, namespace_of(self._shared, owner).get(name, Absent))

@@ -96,7 +96,7 @@ class ForkedWorker:
             if kind == LOGGERS:
                 loggers.take_over(pickle.loads(data))
             elif kind == CALLABLE:
-                callable_data = data
+                callable_data = data, buffers
             elif is_first or self._take_token():
                 if callable_data is not None or (is_first and (of_arguments or self._load_error)):
                     self._load(callable_data, of_arguments)
@@ -112,11 +112,12 @@ class ForkedWorker:
         except BlockingIOError:  # the program has withdrawn the other calls
             return False
 
-    def _load(self, callable_data: bytes | None, of_arguments: bytes) -> None:
+    def _load(self, callable_data: tuple[bytes, list[Any]] | None, of_arguments: bytes) -> None:
         self._load_error = None
         try:
             if callable_data is not None:
-                (sys.path[:], edited, self._update, has_mesh), rest = pickle.loads(callable_data)
+                (sys.path[:], edited, update, has_mesh), rest = pickle.loads(callable_data[0])
+                self._update = update._replace(buffers=tuple(callable_data[1]))
                 if has_mesh:
                     from zmesh._api import connection
 

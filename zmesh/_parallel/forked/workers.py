@@ -294,7 +294,9 @@ class ForkedWorkers:
             if call.function is not function:
                 function = call.function
                 assert isinstance(function.rest, Pickled)
-                mailbox.append(CALLABLE, pickle.dumps((function.code, function.rest.data)), [])
+                update = function.code.update
+                code = function.code._replace(update=update._replace(buffers=()))
+                mailbox.append(CALLABLE, pickle.dumps((code, function.rest.data)), [*update.buffers])
             mailbox.append(CALL, data, buffers)
         mailbox.append(END, self._update_for_arguments(pickler, calls), [])
         if calls:

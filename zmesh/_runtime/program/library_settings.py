@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 _NUMPY_ERRORS = {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
 _NUMPY_PRINTING = {"precision": 8, "threshold": 1000, "edgeitems": 3, "linewidth": 75, "suppress": False}
+_PANDAS_PRINTING = {"display.precision": 6, "display.max_rows": 60, "display.max_colwidth": 50, "display.width": 80}
+_SKLEARN = {"transform_output": "default", "enable_metadata_routing": False, "assume_finite": False}
 _LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
 
 
@@ -79,6 +81,17 @@ _SETTINGS = (
         "torch",
         lambda torch: _unless("torch.float32", str(torch.get_default_dtype())),
         lambda torch, name: torch.set_default_dtype(getattr(torch, name.removeprefix("torch."))),
+    ),
+    _Setting("torch", lambda torch: not torch.is_grad_enabled(), lambda torch, _: torch.set_grad_enabled(False)),
+    _Setting(
+        "sklearn",
+        lambda sklearn: _changed(_SKLEARN, sklearn.get_config()),
+        lambda sklearn, options: sklearn.set_config(**options),
+    ),
+    _Setting(
+        "pandas",
+        lambda pandas: _changed(_PANDAS_PRINTING, {name: pandas.get_option(name) for name in _PANDAS_PRINTING}),
+        lambda pandas, options: [pandas.set_option(*option) for option in options.items()],
     ),
     _Setting("matplotlib", _plot_style, lambda matplotlib, style: matplotlib.rcParams.update(style)),
     _Setting(

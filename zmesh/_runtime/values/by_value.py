@@ -27,6 +27,7 @@ from zmesh._base.user_modules import is_user_module, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler
 from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
+    arrays,
     classes,
     definitions,
     importability,
@@ -86,6 +87,10 @@ def dumps(
     """
     arguments: tuple[Any, ...] = buffer_callback is not None, known, captured, reducer
     data, buffers, pickler = _dump(_Pickler, value, *arguments)
+    may_have_views = THREAD.is_inheriting and not THREAD.views
+    if captured is not None and may_have_views and (views := arrays.overlapping_views(captured.used.values())):
+        with THREAD.using(views=views):
+            return dumps(value, buffer_callback, known, captured, reducer, found)
     if pickler.has_separate_globals and pickler.versioned:
         arguments += (True,)
         data, buffers, pickler = _dump(_Pickler, value, *arguments)

@@ -21,7 +21,7 @@ from zmesh._base.functions import is_singledispatch
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import ANNOTATORS, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
-from zmesh._runtime.values import by_value, importability, modules
+from zmesh._runtime.values import by_value, importability, modules, shared_memory
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.state import THREAD
@@ -128,6 +128,8 @@ class _Pickler(by_value._Pickler):
         cls = type(value)
         if cls in _LOCKS:
             return _new_lock, (_LOCKS[cls],)
+        if THREAD.is_inheriting and shared_memory.connects_processes(value):
+            return shared_memory.Unshared, (cls.__name__,)
         # Such an object owns a file, a directory or a connection, which a copy would lack or destroy.
         if cls is weakref.finalize or (hasattr(cls, "__del__") and not is_zmesh_module(str(cls.__module__))):
             raise TypeError

@@ -59,7 +59,8 @@ def by_class(outline: Outline) -> Outline:
         if type(part) in pickled:
             return NotImplemented
         reduced = outline(part)
-        if reduced is NotImplemented and is_ordinary(type(part)):
+        is_array = hasattr(type(part), "__buffer__") or hasattr(type(part), "__dlpack__")  # its memory may be shared
+        if reduced is NotImplemented and not is_array and is_ordinary(type(part)):
             pickled.add(type(part))
         return reduced
 

@@ -134,7 +134,9 @@ class ThreadState(threading.local):
         self.is_updating = False  # whether an update itself is being loaded
         self.omitted: Container[tuple[str, Any]] = ()  # the (name, Variable) pairs to leave out of an update
 
-        # tensors.py
+        # arrays.py, slices.py and tensors.py
+        self.is_inheriting = False  # whether the value is one that a forked worker would inherit
+        self.views: Container[int] = ()  # the id() of the arrays that are pickled as views of their base
         self.uses_torch_format = False
 
     @contextlib.contextmanager
