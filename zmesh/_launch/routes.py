@@ -133,7 +133,7 @@ class Route:
         if gpus.visible():
             raise StaysLocal(f"workers in the mesh would lack the program's GPU: to do without it, set {gpus.CUDA}=")
         if mappings := _system.shared_mappings():
-            raise StaysLocal(f"the program has shared memory ({mappings[0]})")
+            raise StaysLocal(f"the program has shared memory ({mappings[0][2]})")
 
     def guarded(self, function: Any) -> Any:
         """Return a callable that raises instead of returning the name of a temporary file on another host."""

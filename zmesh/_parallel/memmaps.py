@@ -3,7 +3,7 @@
 That applies to joblib's arguments, and to what a forked worker would inherit. Read-only and copy-on-write maps are sent
 as values, like any array, and so work on every host. An inherited map, or a plain view inside another argument, such as
 a column of a DataFrame, is usually only read. It is therefore mapped where the file is shared, and copied elsewhere.
-Such a copy is read-only, because writes to it would be lost. So is that of an inherited array in other shared memory.
+Such a copy is read-only, because writes to it would be lost.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._api import internal
 from zmesh._base import pickling, stamps
-from zmesh._runtime.values import serialization, shared_memory
+from zmesh._runtime.values import serialization, shared_arrays
 from zmesh._runtime.values.state import THREAD
 from zmesh.exceptions import SerializationError
 
@@ -27,7 +27,6 @@ _ADVICE = (
     "Writes to a copy would be lost. Return the results from the calls instead; if they only read the array, open it "
     "with mode='r' or pass numpy.array(memmap)"
 )
-_MEMORY = "shared memory"  # in place of a path
 
 
 class _Thread(threading.local):
@@ -114,8 +113,7 @@ def _reduce_memmap(array: Any) -> Any:
 def _reduce_view(array: Any) -> Any:
     """Reduce a view of a writable memmap. Its values are included if the call may be unable to map the file."""
     if not _is_by_reference(array):
-        is_sent = THREAD.is_inheriting and type(serialization.current_pickle()) is list  # and not just compared
-        return (map_or_copy, (array.copy("A"), _MEMORY, None)) if is_sent and shared_memory.is_shared(array) else None
+        return None
     path = writable_map_of(array).filename
     mapping = None if _file_identity(path) is None else FileView(array).__reduce__()[1]
     is_alone = len(internal.node_cpus()) == 1 and not internal.node_info().relay and not internal.planned_pool_cpus()
@@ -135,11 +133,8 @@ def map_or_copy(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
 
 def check_write(error: ValueError) -> None:
     """Raise a SerializationError if a call may have failed because it wrote to a read-only copy."""
-    if _MEMORY in _copied_paths and "read-only" in str(error):
-        raise SerializationError(
-            f"{error}. This worker was not forked from the program, so it has a read-only copy of each array in shared "
-            "memory. Return the results from the calls, or write them to a numpy.memmap"
-        ) from error
+    if shared_arrays.copied_types and "read-only" in str(error):
+        raise shared_arrays.refusal(f"{error}: this worker has a copy of an array that") from error
     if _copied_paths and "read-only" in str(error):
         raise SerializationError(
             f"{error}. The host {socket.gethostname()} cannot share the numpy.memmap of "

@@ -109,11 +109,16 @@ def _checked(result: int) -> int:
 # Files and shared memory.
 
 
-def shared_mappings() -> list[str]:
-    """Return the names of what this process has mapped for writing, and shares, except semaphores and memory files."""
+def shared_mappings() -> list[tuple[int, int, str, int]]:
+    """Return the start, end, name and inode of each writable, shared mapping, except semaphores and memory files."""
     with open("/proc/self/maps", "rb") as file:
-        names = [os.fsdecode(line.split(None, 5)[-1].strip()) for line in file if b" rw-s " in line]
-    return [name for name in names if not name.startswith(("/memfd:", "anon_inode:")) and "/sem." not in name]
+        rows = [os.fsdecode(line).rstrip("\n").split(None, 5) for line in file if b" rw-s " in line]
+    mappings = []
+    for addresses, _, _, _, inode, *path in rows:
+        start, _, end = addresses.partition("-")
+        if not (name := "".join(path)).startswith(("/memfd:", "anon_inode:")) and "/sem." not in name:
+            mappings.append((int(start, 16), int(end, 16), name, int(inode)))
+    return mappings
 
 
 def memory_file(name: str) -> int:
@@ -172,16 +177,12 @@ def map_shared(fd: int, size: int, offset: int = 0) -> Any:
     return mmap.mmap(fd, size, mmap.MAP_SHARED | _NO_RESERVE, offset=offset, trackfd=False)
 
 
-class _PrivateMap(mmap.mmap):
-    """Nothing else tells such a map from one that is shared."""
-
-
 def map_private(fd: int, size: int, offset: int = 0) -> Any:
     """Map a range of a file copy-on-write; read-only if the system limits private memory."""
     try:
-        return _PrivateMap(fd, size, _COPY_ON_WRITE, offset=offset, trackfd=False)
+        return mmap.mmap(fd, size, _COPY_ON_WRITE, offset=offset, trackfd=False)
     except OSError:  # a read-only mapping does not count as private memory
-        return _PrivateMap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ, offset=offset)
+        return mmap.mmap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ, offset=offset)
 
 
 def _address(memory: Any, start: int) -> Any:

@@ -81,12 +81,14 @@ _inherited_holders: "list[_Holder]" = []  # never deleted, since their descripto
 # Files and shared memory.
 
 
-def shared_mappings() -> list[str]:
+def shared_mappings() -> list[tuple[int, int, str, int]]:
     """Only the objects of the module `mmap` are found, and they have no names."""
     import gc
 
     found = [value for value in gc.get_referrers(mmap.mmap) if isinstance(value, mmap.mmap) and not value.closed]
-    return ["an mmap" for value in found if not memoryview(value).readonly]
+    shared = [value for value in found if not memoryview(value).readonly and "ACCESS_COPY" not in repr(value)]
+    starts = [ctypes.addressof(ctypes.c_char.from_buffer(value)) for value in shared]
+    return [(start, start + len(value), "an mmap", 0) for start, value in zip(starts, shared, strict=True)]
 
 
 def memory_file(name: str) -> int:

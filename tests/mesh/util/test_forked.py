@@ -485,6 +485,24 @@ def test_arrays_that_have_changed_together_stay_views_of_each_other(run):
             for step in range(3):
                 grid[2] = step
                 assert pool.apply(add) == (1, step)
+            grid[0] = 7  # outside the view
+            assert pool.apply(add) == (1, 2)
+    """)
+
+
+def test_later_views_of_shared_memory_are_shared_but_later_memory_is_refused(run):
+    run("""
+        import mmap, numpy
+        table = numpy.frombuffer(mmap.mmap(-1, 48)).reshape(3, 2)
+        def add():
+            state["row"][1] += state["step"]
+        with Pool(1, int) as pool:
+            for step in range(3):
+                state = {"row": table[step, ::-1], "step": step + 1}
+                pool.apply(add)
+            assert table.tolist() == [[1, 0], [2, 0], [3, 0]]
+            state["row"] = numpy.frombuffer(mmap.mmap(-1, 16))
+            assert "shared memory" in str(raised(pool.apply, add))
     """)
 
 

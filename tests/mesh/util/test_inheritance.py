@@ -478,6 +478,8 @@ SHARED_MEMORY = {
     "mmap": "out = numpy.frombuffer(mmap.mmap(-1, 32))",
     "SharedMemory": "memory = shared_memory.SharedMemory(create=True, size=32); memory.unlink()\n"
     "out = numpy.ndarray(4, buffer=memory.buf)",
+    "a strided view": "out = numpy.lib.stride_tricks.as_strided(numpy.frombuffer(mmap.mmap(-1, 32)))",
+    "a masked array": "out = numpy.ma.masked_array(numpy.frombuffer(mmap.mmap(-1, 32)))",
     "torch": "import torch; out = torch.zeros(8).share_memory_()[:4]",
 }
 WAYS_TO_INHERIT = {
@@ -536,13 +538,11 @@ stored = zmesh.get(zmesh.put(numpy.zeros(100_000)))
 def job(): private[0] = stored[0] = 1; return float(shared[0])
 with Pool(1) as pool:
     for shared[0] in 1, 2: print(pool.apply(job))
-process = Process(target=lambda array: array.fill(3), args=[shared])
-process.start(), process.join()
-print(process.exitcode)
+for start in Process(target=len, args=[shared]).start, lambda: Pool(1, len, [shared]):
+    try: start()
+    except zmesh.exceptions.SerializationError as error: print("shared memory" in str(error))
 """
-    output, errors = run("zmesh", script)
-    assert output == "1.0\n2.0\n1\n"
-    assert "shared memory" in errors
+    assert run("zmesh", script) == ("1.0\n2.0\nTrue\nTrue\n", "")
 
 
 VIEWS = ["@[1:-1]", "@.T", "@[::-1, 1]", "@.reshape(-1, order='A')", "@[2:, ::2]", "@.view('u8')[0]", "@[:1]", "@"]

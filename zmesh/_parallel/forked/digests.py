@@ -7,19 +7,30 @@ from typing import Any
 
 from zmesh._base import pickling
 from zmesh._base.checksums import checksum_of
-from zmesh._runtime.values import reducers, shared_memory
+from zmesh._runtime.values import reducers
 from zmesh._runtime.values.scanning import Outline, by_class, scan
+from zmesh._runtime.values.shared_arrays import SharedRanges
 from zmesh._runtime.values.snapshots import ARROW
 from zmesh._runtime.values.snapshots import outline_of as outline_in_process
 
 EXACT_BYTES_MAX = 16 * 1024  # a digest has this many bytes of a pickle, and only a checksum of each later chunk
 
 
-def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int], list[Any]]:
+def digest_of(
+    value: Any, size_max: float = math.inf, memory: SharedRanges | None = None
+) -> tuple[list[bytes | int], list[Any]]:
     """Return a short form of a value's pickle, and the objects in it that are compared by identity.
 
-    So is a part that cannot be pickled, and a value whose pickle exceeds `size_max` bytes.
+    So is a part that cannot be pickled, and a value whose pickle exceeds `size_max` bytes. Of an array in `memory`,
+    only the location counts, since all forks see its changes.
     """
+
+    def outline_of(part: Any) -> Any:
+        if memory is not None and (location := memory.locate(part)) is not None:
+            return tuple, location
+        # Arrow's values are immutable, but a new one may have the id() of one that was deleted after the fork.
+        return NotImplemented if type(part).__module__ == ARROW else outline_in_process(part)
+
     try:
         return _digest(value, pickling.dispatch_table(), by_class(outline_of), size_max)
     except OverflowError:
@@ -41,13 +52,6 @@ def digest_of(value: Any, size_max: float = math.inf) -> tuple[list[bytes | int]
     with contextlib.suppress(Exception):
         return _digest(value, table, outline_any, size_max)
     return [id(value)], []
-
-
-def outline_of(value: Any) -> Any:
-    """Arrow's values are immutable, but a new one may have the id() of one that was deleted after the fork."""
-    if shared_memory.is_shared(value):  # workers see its changes anyway
-        return tuple, shared_memory.location_of(value)
-    return NotImplemented if type(value).__module__ == ARROW else outline_in_process(value)
 
 
 def _digest(

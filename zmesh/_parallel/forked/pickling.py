@@ -15,6 +15,7 @@ import types
 from collections.abc import Callable, Container
 from typing import Any
 
+from zmesh import _system
 from zmesh._base.pickling import CachedFunction
 from zmesh._parallel.stub import SentAsStub, reduce_to_stub
 from zmesh._runtime.values import reducers
@@ -39,6 +40,7 @@ class Shared:
         inherited: How many of them existed at the fork. Later classes are sent by value.
         attributes: The names of all attributes that each of those classes is known to have had.
         functions: The callables' functions that have no name, by their code and position.
+        mappings: The start and the inode of the shared memory.
     """
 
     def __init__(self) -> None:
@@ -51,6 +53,7 @@ class Shared:
         self.inherited = len(self.objects)
         self.attributes = {number: dict.fromkeys(attributes_of(cls)) for number, cls in enumerate(classes)}
         self.functions: dict[Any, Any] = {}
+        self.mappings = {(start, inode) for start, _, _, inode in _system.shared_mappings()}
         self.is_worker = False
 
     def _own_classes(self) -> list[type[Any]]:

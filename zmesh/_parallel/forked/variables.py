@@ -12,14 +12,13 @@ from time import perf_counter
 from typing import Any, NamedTuple
 
 from zmesh._base.functions import closure_of
-from zmesh._base.pickling import CachedFunction
+from zmesh._base.pickling import CachedFunction, Call
 from zmesh._parallel.forked.digests import digest_of
 from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
-from zmesh._runtime.values import shared_memory
-from zmesh._runtime.values.arrays import overlapping_views
+from zmesh._runtime.values import views
 from zmesh._runtime.values.code_names import assigned_names, global_names
+from zmesh._runtime.values.shared_arrays import SharedRanges
 from zmesh._runtime.values.snapshots import CHEAP_S, budget_allows, changed_in_place, is_constant
-from zmesh._runtime.values.state import THREAD
 from zmesh.exceptions import SerializationError
 
 FREE_COMPARISONS = 1  # how often a large variable is compared before a call even if the budget is used up
@@ -64,12 +63,13 @@ def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
     """Return a value's digest, and the script's functions and classes in it. A function's own state counts too."""
     digests: list[Any] = []
     definitions, pending = {}, [value]
+    memory = SharedRanges() if shared.mappings else None
     while pending:
         if type(current := pending.pop()) is types.CodeType:  # a new function may get the id() of a deleted one
             digests.append((hash(current), current.co_code))
             pending += current.co_consts  # 1 and 1.0 have one hash
             continue
-        digest, identities = digest_of(current)
+        digest, identities = digest_of(current, memory=memory)
         digests.append(digest)
         for part in identities:
             if id(part) not in definitions and (shared.is_captured(part) or type(part) in WRAPPERS):
@@ -276,23 +276,36 @@ class Variables:
 
     def _update_for(self, variables: dict[Slot, _Variable]) -> Update:
         versions = {slot: variable.version for slot, variable in variables.items()}
-        values = {slot: variable.value for slot, variable in variables.items() if variable.version}
-        if not values:
+        if not any(versions.values()):
             return Update(versions)
         pickler = _UpdatePickler(self._shared)
+        pickler.memory = SharedRanges()
+        private = [variable.value for variable in variables.values() if not pickler.memory.locate(variable.value)]
+        spans = pickler.spans = views.spans_of(private)
+        for span in {id(span): span for span in spans.values()}.values():  # arrays that overlap are replaced together
+            group = {slot: one.version for slot, one in variables.items() if spans.get(id(one.value)) is span}
+            versions |= dict.fromkeys(group, hash(tuple(group.items())) if any(group.values()) else 0)
+        values = {slot: variable.value for slot, variable in variables.items() if versions[slot]}
         pickler.by_value = {id(value) for value in values.values() if self._shared.is_captured(value)}
         try:
-            with THREAD.using(views=overlapping_views(values.values())):
-                data, buffers = pickler.dumps(values)
-            return Update(versions, data, tuple(map(bytearray, buffers)))
+            data, buffers = pickler.dumps(values)
         except Exception as error:
             raise Unsupported(str(error)) from error
+        return Update(versions, data, tuple(map(bytearray, buffers)))
 
 
 class _UpdatePickler(Pickler):
+    memory: SharedRanges
+    spans: dict[int, Any]
+
     def reducer_override(self, value: Any) -> Any:
-        if shared_memory.is_shared(value):
-            raise TypeError("writes to a copy of shared memory would be lost")
+        if id(value) in self.spans:
+            return views.reduce_view(value, self.spans[id(value)])
+        if (location := self.memory.locate(value)) is not None:
+            if location[0] not in self.shared.mappings or type(value).__name__ != "ndarray":
+                raise TypeError("writes to a copy of shared memory would be lost")
+            bounds = views.bounds_of([value])  # workers have the same memory at these addresses
+            return views.reduce_view(value, views.memory_at(*bounds), Call(views.memory_at, *bounds))
         if type(value) is CachedFunction and id(value) in self.by_value:
             raise TypeError("a worker would not find a new cached function by its name")
         return super().reducer_override(value)

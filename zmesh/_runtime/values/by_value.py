@@ -27,7 +27,6 @@ from zmesh._base.user_modules import is_user_module, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler
 from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
-    arrays,
     classes,
     definitions,
     importability,
@@ -37,7 +36,9 @@ from zmesh._runtime.values import (
     pool_globals,
     reducers,
     registrations,
+    shared_arrays,
     versions,
+    views,
 )
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
@@ -87,9 +88,9 @@ def dumps(
     """
     arguments: tuple[Any, ...] = buffer_callback is not None, known, captured, reducer
     data, buffers, pickler = _dump(_Pickler, value, *arguments)
-    may_have_views = THREAD.is_inheriting and not THREAD.views
-    if captured is not None and may_have_views and (views := arrays.overlapping_views(captured.used.values())):
-        with THREAD.using(views=views):
+    may_have_views = THREAD.is_inheriting and not THREAD.spans
+    if captured is not None and may_have_views and (spans := views.spans_of(captured.used.values())):
+        with THREAD.using(spans=spans):
             return dumps(value, buffer_callback, known, captured, reducer, found)
     if pickler.has_separate_globals and pickler.versioned:
         arguments += (True,)
@@ -206,6 +207,7 @@ class _Pickler:
         self._shares = shares
         self.has_separate_globals = False  # whether such a cached pickle was used before
         self._functions: set[types.FunctionType] = set()
+        self._shared = shared_arrays.SharedRanges() if THREAD.is_inheriting else None
         self._plain_classes: set[type[Any]] = set()  # whose instances need nothing special
         self.versioned: dict[type[Any], tuple[dict[str, Any], dict[str, Any]]] = {}  # attributes and enum members
         # Maps the id() of each globals dict to the object that replaces the dict in pickles for pool workers.
@@ -223,6 +225,8 @@ class _Pickler:
         cls = type(value)
         if cls in self._plain_classes:
             return NotImplemented
+        if self._shared is not None and shared_arrays.is_array_class(cls):
+            return self._reduce_inherited_array(value, self._shared)
         if cls is types.ModuleType and importability.is_by_value(value):
             resolve_lazy_imports(vars(value), vars(value))
             if self._captured is not None:
@@ -244,6 +248,19 @@ class _Pickler:
             if value.__module__ == "__main__":
                 registrations.complete_model(value)
         return self._reduce_definition(value, name)
+
+    def _reduce_inherited_array(self, value: Any, shared: shared_arrays.SharedRanges) -> Any:
+        if shared_arrays.is_memmap(value):
+            return NotImplemented
+        if shared.locate(value) is not None:
+            return self._reduce_shared(value)
+        return views.reduce_view(value, THREAD.spans[id(value)]) if id(value) in THREAD.spans else NotImplemented
+
+    def _reduce_shared(self, value: Any) -> Any:
+        """Only a captured variable is sent again when it changes, and only NumPy's arrays can be read-only."""
+        if self._captured is None or not hasattr(value, "setflags"):
+            raise shared_arrays.refusal(f"an inherited {type(value).__name__}")
+        return shared_arrays.read_only, (value.copy("A"),)
 
     def with_versions(self, value: Any) -> Call:
         """Wrap a value that was just pickled, so that the receiver learns the versions of its classes."""

@@ -21,7 +21,7 @@ from zmesh._base.functions import is_singledispatch
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import ANNOTATORS, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
-from zmesh._runtime.values import by_value, importability, modules, shared_memory
+from zmesh._runtime.values import by_value, importability, modules, shared_arrays
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.state import THREAD
@@ -128,14 +128,17 @@ class _Pickler(by_value._Pickler):
         cls = type(value)
         if cls in _LOCKS:
             return _new_lock, (_LOCKS[cls],)
-        if THREAD.is_inheriting and shared_memory.connects_processes(value):
-            return shared_memory.Unshared, (cls.__name__,)
+        if THREAD.is_inheriting and shared_arrays.is_of_multiprocessing(value):
+            return self._reduce_shared(value)
         # Such an object owns a file, a directory or a connection, which a copy would lack or destroy.
         if cls is weakref.finalize or (hasattr(cls, "__del__") and not is_zmesh_module(str(cls.__module__))):
             raise TypeError
         if hasattr(cls, "nbytes") and getattr(value, "_mmap", None) is not None:
             raise TypeError  # before a mapped file is read
         return super().reducer_override(value)
+
+    def _reduce_shared(self, value: Any) -> Any:
+        return shared_arrays.Unshared, (type(value).__name__,)
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         return modules.reduce_by_name(value) or super()._reduce_definition(value, name)

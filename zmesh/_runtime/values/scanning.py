@@ -9,6 +9,7 @@ from typing import Any
 
 from zmesh._base.pickling import DispatchTable
 from zmesh._runtime.values.reducers import is_ordinary
+from zmesh._runtime.values.shared_arrays import is_array_class
 from zmesh._runtime.values.state import THREAD
 
 TABLE_ITEMS_MIN = 1_000  # a table of this many strings is pickled without a memo, which is three times as fast
@@ -59,8 +60,7 @@ def by_class(outline: Outline) -> Outline:
         if type(part) in pickled:
             return NotImplemented
         reduced = outline(part)
-        is_array = hasattr(type(part), "__buffer__") or hasattr(type(part), "__dlpack__")  # its memory may be shared
-        if reduced is NotImplemented and not is_array and is_ordinary(type(part)):
+        if reduced is NotImplemented and is_ordinary(type(part)) and not is_array_class(type(part)):
             pickled.add(type(part))
         return reduced
 

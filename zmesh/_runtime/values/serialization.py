@@ -177,6 +177,8 @@ def _dump(
     """
     buffer_callback = None if pickle_buffers is None else pickle_buffers.append
     try:
+        if THREAD.is_inheriting:  # only the other pickler recognizes shared memory
+            raise pickle.PicklingError
         file = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, buffer_callback)
         if file.has_classes and not is_error and holds_errors(value):
             refs.clear()
@@ -238,6 +240,8 @@ def unpicklable(value: Any, what: str, error: Exception) -> Exception:
         return error
     if isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError):
         return SerializationError(f"{what}: nested too deeply to pickle: use a flatter structure", what)
+    if THREAD.is_inheriting and isinstance(error, SerializationError):  # it has refused shared memory
+        return SerializationError(f"{what}: {error}", what)
     path, reason = find_unpicklable(value, what)
     if "cannot pickle" in reason.lower():  # e.g. a lock, an open file, a connection or a generator
         reason += ". Such an object cannot leave its process: create it inside the task, or keep it in an actor"

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._base.pickling import Call, DispatchTable
-from zmesh._runtime.values import arrays, shared_memory, tensors
+from zmesh._base.pickling import DispatchTable
+from zmesh._runtime.values import arrays, tensors
 from zmesh._runtime.values.state import THREAD
 
 # A slice is copied before pickling if its underlying buffers are larger than SLACK times the size of its elements, plus
@@ -89,8 +89,6 @@ def _compact_arrow_array(array: Any) -> Any:
 def _compact_tensor(tensor: Any) -> Any:
     import torch
 
-    if THREAD.is_inheriting and type(THREAD.ref_lists[-1]) is list and shared_memory.is_shared(tensor):
-        return Call(shared_memory.refuse_tensor)
     if tensor.layout != torch.strided or tensor.is_nested or tensor.device.type not in ("cpu", "cuda"):
         return tensor
     if not _wasteful(tensor.untyped_storage().nbytes(), tensor.numel() * tensor.element_size()):

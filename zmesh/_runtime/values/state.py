@@ -120,6 +120,8 @@ class ThreadState(threading.local):
         # by_value.py
         self.pool: Pool | None = None  # the pool for which this thread is pickling; see `for_pool`
         self.is_initializer = False
+        self.is_inheriting = False  # whether the value is one that a forked worker would inherit
+        self.spans: Mapping[int, Any] = {}  # those of the arrays that are pickled as views; see views.py
         self.sends_annotations = False  # see `sending_annotations`
         self.probed: tuple[int, ...] = ()  # the id() of each value that this thread is trying to pickle
         self.left_out: list[Any] = []  # the functions and classes that `split` left out of a pickle; see `join`
@@ -134,9 +136,7 @@ class ThreadState(threading.local):
         self.is_updating = False  # whether an update itself is being loaded
         self.omitted: Container[tuple[str, Any]] = ()  # the (name, Variable) pairs to leave out of an update
 
-        # arrays.py, slices.py and tensors.py
-        self.is_inheriting = False  # whether the value is one that a forked worker would inherit
-        self.views: Container[int] = ()  # the id() of the arrays that are pickled as views of their base
+        # tensors.py
         self.uses_torch_format = False
 
     @contextlib.contextmanager

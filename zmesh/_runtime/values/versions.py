@@ -17,7 +17,7 @@ from zmesh._base.digest import blake2b
 from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction
 from zmesh._core.objects.variables import Fingerprint, Variable, Version
-from zmesh._runtime.values import importability, reducers
+from zmesh._runtime.values import importability, reducers, views
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.scanning import by_class, scan
 from zmesh._runtime.values.state import CLASSES, TASK, THREAD, Table, VariableKey
@@ -97,6 +97,8 @@ class Hasher:
             from cloudpickle.cloudpickle import _get_or_create_tracker_id
 
             return tuple, (_get_or_create_tracker_id(value),)
+        if id(value) in THREAD.spans:  # arrays that overlap must be replaced together
+            return views.reduce_view(value, THREAD.spans[id(value)])
         if type(value) is not types.FunctionType:
             return reducers.reduce_singleton(value, stored=False)
         self.functions.append(value)
