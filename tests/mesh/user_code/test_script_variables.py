@@ -1371,3 +1371,86 @@ def test_changes_to_a_module_pickled_by_value_reach_workers(run):
             exec(change)
             assert zmesh.get(task.remote()) == task.function(), change
     """)
+
+
+def test_the_methods_of_a_class_may_refer_to_its_instances(run):
+    run("""
+        import dataclasses, typing
+        from zmesh.util.multiprocessing import Pool
+
+        @dataclasses.dataclass(frozen=True)
+        class Position:
+            x: int
+            def look(self):
+                return self in walls
+
+        @dataclasses.dataclass(frozen=True, slots=True)
+        class Slotted:
+            x: int
+            def look(self):
+                return self == self.ONE and self in self.ALL
+
+        class Named(typing.NamedTuple):
+            x: int
+            def look(self):
+                return steps[self] == 1
+
+        class Base:
+            def look(self):
+                return self in children
+            def __init__(self, x):
+                self.x = x
+            def __eq__(self, other):
+                return self.key == other.key
+            def __hash__(self):
+                return hash(self.key)
+            @property
+            def key(self):
+                return self.scaled()
+            def scaled(self):
+                return 2 * self.x
+
+        class Child(Base):
+            pass
+
+        walls, steps, children = {Position(1), Position(2)}, {Named(1): 1}, frozenset([Child(1), Base(2)])
+        Slotted.ONE, Slotted.ALL = Slotted(1), {Slotted(1)}
+        with Pool(1) as pool:
+            for cls in Position, Slotted, Named, Child:
+                assert zmesh.get(zmesh.remote(lambda: cls(1).look()).remote()), cls
+                assert pool.apply(cls.look, [cls(1)]), cls
+    """)
+
+
+def test_a_pools_globals_keep_what_they_share_and_can_be_deleted(run):
+    run("""
+        class Node:
+            pass
+
+        first, second, cache, len = Node(), Node(), [], lambda _: "shadowed"
+        nodes, pair = [first], {"first": first, "second": second}
+
+        def is_listed():
+            return first in nodes
+
+        def look():
+            cache.append(1)
+            return is_listed(), pair["first"] is first, pair["second"] is second, len(cache)
+
+        with zmesh.Executor(1, options={"num_cpus": 0}) as executor:
+            assert executor.submit(look).result() == (True, True, True, "shadowed")
+            del len
+            for count in 2, 3:
+                nodes.append(Node())
+                assert executor.submit(look).result() == (True, True, True, count)
+    """)
+
+
+def test_a_map_notices_the_sign_of_zero(run):
+    run("""
+        def read(_):
+            return repr(zero)
+
+        for zero in 0.0, -0.0, 0.0:
+            assert set(zmesh.map(read, range(8))) == {repr(zero)}
+    """)

@@ -132,7 +132,7 @@ class Worker:
             code, rest = sent
             if code is not None:  # otherwise it is that of the previous callable, or there is none
                 buffers = _values_of(code.buffers)
-                with self._importing():
+                with self._importing(), pool_globals.replacing_together():
                     self._code, self._parts = code, list(pickle.loads(code.data, buffers=buffers))
             self._restorer.receive(self._parts[0] if rest is None else rest)
             self._number = number

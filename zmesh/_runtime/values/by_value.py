@@ -355,7 +355,8 @@ class _Pickler:
             self._namespaces[id(namespace)] = Call(
                 pool_globals.namespace, (namespace.get("__name__"), id(namespace)), initial
             )
-        state = setter, (attributes, slots | {"__globals__": {}}), used, self._versions_of(used)
+        absent = {name: b"" for name in names if name not in used}
+        state = setter, (attributes, slots | {"__globals__": {}}), used, absent | self._versions_of(used)
         return create, (code, self._namespaces[id(namespace)], *rest), state, None, None, pool_globals.fill_function
 
     def _without_initialized(
@@ -396,7 +397,9 @@ class _Pickler:
             self.versioned[cls], self._shares = (attributes, recipe.members), True
             set_state = _set_versioned_class_state
         digests = self._versions_of(attributes) if self._pool is not None else None
-        state = attributes, recipe.members, digests, registered
+        state: Any = attributes, recipe.members, digests, registered
+        if early := classes.needed_by_instances(attributes):
+            state = _after(Call(classes.prepare, cls, early), state)
         return classes.make_class, (recipe.create, recipe.arguments), state, None, None, set_state
 
     def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:
@@ -644,6 +647,8 @@ def _are_equal(first: Any, second: Any, seen: set[tuple[int, int]]) -> bool:
         return list(first) == list(second) and all(_are_equal(first[key], second[key], seen) for key in first)
     if isinstance(first, tuple):
         return len(first) == len(second) and all(_are_equal(*pair, seen) for pair in zip(first, second, strict=True))
+    if type(first) in (float, complex):
+        return repr(first) == repr(second)  # 0.0 equals -0.0
     return type(first) in main_module.PLAIN and bool(first == second)
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from zmesh._base.functions import code_objects
 from zmesh._base.user_modules import ANNOTATORS
 from zmesh._runtime.values import registrations
 from zmesh._runtime.values.state import CLASSES
@@ -25,6 +26,10 @@ from zmesh.exceptions import SerializationError
 _ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
 _ENUM_TABLES = frozenset(("_member_names_", "_member_map_", "_member_type_", "_value2member_map_", "__new__"))
 _OWN_STORAGE = ("__dict__", "__weakref__", "_abc_impl")  # Python creates these with each class
+_INSTANCE_PROTOCOL = (
+    *("__new__", "__setstate__", "__setattr__", "__setitem__"),
+    *("__hash__", "__eq__", "__dataclass_fields__"),
+)
 
 hooks_lock = threading.RLock()  # held while the hooks of classes are replaced
 _by_identity: WeakValueDictionary[str, type[Any]] = WeakValueDictionary()
@@ -91,6 +96,18 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
             name: value for name, value in attributes.items() if getattr(value, "__objclass__", None) is not cls
         }
     return Recipe(create_class, (metaclass, name, bases, namespace, identity, None), attributes, {})
+
+
+def needed_by_instances(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes without which an instance cannot be unpickled or hashed; see `prepare`."""
+    needed = [name for name in _INSTANCE_PROTOCOL if name in attributes]
+    for name in needed:
+        value = attributes[name]
+        function = value.fget if isinstance(value, property) else getattr(value, "__func__", value)
+        if type(function) is types.FunctionType:
+            used = (other for code in code_objects(function.__code__) for other in code.co_names)
+            needed += [other for other in dict.fromkeys(used) if other in attributes and other not in needed]
+    return {name: attributes[name] for name in needed}
 
 
 def _annotations_of(cls: Any) -> dict[str, Any]:
@@ -237,6 +254,13 @@ def create_enum(
         del cls.__init__, cls.__new_member__
     cls._value2member_map_.update((value, cls._member_map_[member]) for value, member in lookup)
     return typing.cast("type[Any]", cls)
+
+
+def prepare(cls: type[Any], attributes: dict[str, Any]) -> None:
+    """Give a new class some attributes before the others are unpickled, since those may lead to its instances."""
+    if is_received(cls) and cls not in _sent_attributes:
+        for name, value in attributes.items():
+            _importable(type(cls)).__setattr__(cls, name, value)
 
 
 def is_received(cls: Any) -> bool:

@@ -8,12 +8,14 @@ changes that variable. Variables that the initializer sets or mutates are never 
 same rules.
 """
 
-from collections.abc import Callable, Mapping
-from typing import Any
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 from zmesh._runtime.values import classes, definitions, main_module
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
 from zmesh._runtime.values.state import CLASSES
+from zmesh._runtime.values.versions import Hasher
 
 _ABSENT = object()
 
@@ -23,7 +25,7 @@ class Scope:
 
     Attributes:
         pinned: The variables that the initializer has set or modified.
-        versions: The digest of each variable's value as the driver last sent it.
+        versions: The digest of each variable's value as the driver last sent it; empty if it had none.
     """
 
     def __init__(self, target: dict[str, Any] | type[Any]) -> None:
@@ -31,6 +33,15 @@ class Scope:
         self.values: Mapping[str, Any] = target if isinstance(target, dict) else vars(target)
         self.pinned: set[str] = set()
         self.versions: dict[str, bytes] = {}
+
+
+class _Loaded(NamedTuple):
+    """A new copy of a global that the worker had already."""
+
+    namespace: dict[str, Any]
+    name: str
+    value: Any
+    is_dropped: bool
 
 
 class _PoolWorker:
@@ -41,6 +52,7 @@ class _PoolWorker:
         # This worker's copy of each of the driver's globals dicts, by the key that the driver assigned.
         self.namespaces: dict[Any, dict[str, Any]] = {}
         self.scopes: dict[int, Scope] = {}  # by id() of the namespace or class
+        self.loaded: dict[tuple[int, str], _Loaded] | None = None  # see `replacing_together`
 
 
 _worker = _PoolWorker()
@@ -49,6 +61,13 @@ _worker = _PoolWorker()
 def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> None:
     keep = scope.pinned | {name for name in values if scope.versions.get(name) == versions.get(name, _ABSENT)}
     if isinstance(scope.target, dict):
+        for name in versions.keys() - values.keys() - keep:
+            if scope.versions.get(name):  # the script has deleted it
+                scope.target.pop(name, None)
+        if (loaded := _worker.loaded) is not None:
+            for name in values.keys() - scope.pinned:
+                if scope.versions.get(name):
+                    loaded.setdefault((id(scope), name), _Loaded(scope.target, name, values[name], name in keep))
         scope.versions |= versions
         for name, value in values.items():
             if name not in keep:
@@ -61,6 +80,34 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
         # Replace the versions instead of merging them, because a class always arrives with all its attributes.
         scope.versions = versions
         classes.set_attributes(scope.target, values, keep, replace=False)
+
+
+@contextlib.contextmanager
+def replacing_together() -> Iterator[None]:
+    """After loading code, also replace the unchanged globals that share a mutable object with a changed one."""
+    _worker.loaded = {}
+    try:
+        yield
+        loaded = [one for one in _worker.loaded.values() if not is_constant(one.value)]
+    finally:
+        _worker.loaded = None
+    dropped = [one for one in loaded if one.is_dropped]
+    if not dropped or len(dropped) == len(loaded):
+        return
+    replaced = _mutable_parts([one.value for one in loaded if not one.is_dropped])
+    others = [(one, _mutable_parts(one.value)) for one in dropped]
+    while sharing := [(one, parts) for one, parts in others if not parts.keys().isdisjoint(replaced)]:
+        others = [(one, parts) for one, parts in others if parts.keys().isdisjoint(replaced)]
+        for one, parts in sharing:
+            one.namespace[one.name] = one.value
+            replaced |= parts
+
+
+def _mutable_parts(value: Any) -> dict[int, Any]:
+    parts = (part for _, part in Hasher().objects_in(value).values())
+    return {
+        id(part): part for part in parts if type(part).__hash__ in (None, object.__hash__) and not is_constant(part)
+    }
 
 
 def start() -> None:
