@@ -490,6 +490,43 @@ def test_arrays_that_have_changed_together_stay_views_of_each_other(run):
     """)
 
 
+@pytest.mark.parametrize("item", ["Node()", "{}", "[]", "types.SimpleNamespace()", "numpy.zeros(2)"])
+def test_variables_that_share_an_object_are_replaced_together(run, item):
+    run(f"""
+        import numpy, types
+        class Node: pass
+        first, rows = {item}, [[0], [1]]
+        items, index, row = [first], {{"last": rows[1]}}, None
+        def both(): return items[0] is first, len(items)
+        def one(): return len(items)
+        def chosen(): return rows[0] is row, rows[1] is index["last"]
+        with Pool(1) as pool:
+            for step in range(3):
+                for function in both, one, both, chosen:
+                    assert pool.apply(function) == function(), (step, function)
+                items.append({item})
+                row = rows[0]
+                index[step] = step
+    """)
+
+
+def test_a_variable_that_shares_nothing_mutable_or_cannot_be_sent_stays_inherited(run):
+    pytest.importorskip("pandas")
+    run("""
+        import enum, numpy, pandas, threading
+        class Kind(enum.Enum):
+            A = 1
+        dtype, frame = numpy.dtype(float), pandas.DataFrame({"a": [1.0, 2.0]})
+        table, guarded = [frame, numpy.zeros(2), Kind.A, "text"], [threading.Lock(), [1]]
+        def read(): return id(table), id(guarded), len(changed), dtype
+        changed = []
+        with Pool(1) as pool:
+            for value in frame[["a"]], numpy.ones(2), Kind.A, table[-1], guarded[1]:
+                changed.append(value)
+                assert pool.apply(read) == read()
+    """)
+
+
 def test_later_views_of_shared_memory_are_shared_but_later_memory_is_refused(run):
     run("""
         import mmap, numpy

@@ -4,10 +4,11 @@ A variable is a global that a call's functions name, an attribute of one of the 
 a name. It is compared by a digest: first with its value in the template, and then with its previous value.
 """
 
+import contextlib
 import operator
 import sys
 import types
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction, Call
 from zmesh._parallel.forked.digests import digest_of
 from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
+from zmesh._parallel.forked.sharing import Parts
 from zmesh._runtime.values import views
 from zmesh._runtime.values.code_names import assigned_names, global_names
 from zmesh._runtime.values.shared_arrays import SharedRanges
@@ -27,6 +29,8 @@ SMALL_BYTES_MAX = 64 * 1024  # only in a variable up to this size is it noticed 
 
 # The owner is the name of a module, the number of a class, or None for `Shared.functions`.
 type Slot = tuple[str | int | None, Any]
+# Variables that are replaced together have one version, which consists of their own.
+type Version = int | frozenset[tuple[Slot, int]]
 
 
 class Absent:
@@ -46,7 +50,7 @@ class Update(NamedTuple):
         buffers: The data of its arrays.
     """
 
-    versions: dict[Slot, int] | None
+    versions: dict[Slot, Version] | None
     data: bytes = b""
     buffers: tuple[Any, ...] = ()
 
@@ -107,6 +111,7 @@ class _Variable:
         self.version = 0
         self.is_unverified = False
         self._free = FREE_COMPARISONS
+        self._parts: Parts | None = None
         self._examine(namespace.get(slot[1], Absent))
 
     def _examine(self, value: Any) -> None:
@@ -146,16 +151,33 @@ class _Variable:
         if self.is_unverified:
             self._compare(self.value)
 
+    def shares_with(self, other: "_Variable") -> bool:
+        """Return whether two variables can be sent, and have a mutable object in common."""
+        if self._constant_state is not None or other._constant_state is not None:
+            return False
+        return self._find_parts().overlap(other._find_parts())
+
+    def _find_parts(self) -> Parts:
+        if self._parts is None:
+            pickler = _PartsPickler(self._shared, [self.value])
+            with contextlib.suppress(Exception):  # workers keep a value that cannot be sent
+                pickler.dumps(self.value)
+            self._parts = Parts(self._shared, self.value, pickler.pickled)
+        return self._parts
+
     def _may_compare(self) -> bool:
         self._free -= 1
         return budget_allows(self._cost_s) or self._free >= 0
 
     def _compare(self, value: Any) -> bool:
         before, was_unverified, self.is_unverified = self.digest, self.is_unverified, False
+        if value is not self.value:
+            self._parts = None
         self._examine(value)
         if self.digest == before:
             return False
         self.version += 1
+        self._parts = None
         if was_unverified:
             raise changed_in_place(self.slot[1] if isinstance(self.slot[1], str) else value.__qualname__)
         return True
@@ -275,18 +297,16 @@ class Variables:
         return [self._known[slot] for slot in slots]
 
     def _update_for(self, variables: dict[Slot, _Variable]) -> Update:
-        versions = {slot: variable.version for slot, variable in variables.items()}
+        versions: dict[Slot, Version] = {slot: variable.version for slot, variable in variables.items()}
         if not any(versions.values()):
             return Update(versions)
-        pickler = _UpdatePickler(self._shared)
-        pickler.memory = SharedRanges()
-        private = [variable.value for variable in variables.values() if not pickler.memory.locate(variable.value)]
-        spans = pickler.spans = views.spans_of(private)
-        for span in {id(span): span for span in spans.values()}.values():  # arrays that overlap are replaced together
-            group = {slot: one.version for slot, one in variables.items() if spans.get(id(one.value)) is span}
-            versions |= dict.fromkeys(group, hash(tuple(group.items())) if any(group.values()) else 0)
+        memory = SharedRanges()
+        spans = views.spans_of(variable.value for variable in variables.values() if not memory.locate(variable.value))
+        for group in _groups_of(list(variables.values()), spans):
+            own = {variable.slot: variable.version for variable in group}
+            versions |= dict.fromkeys(own, frozenset(own.items()))
         values = {slot: variable.value for slot, variable in variables.items() if versions[slot]}
-        pickler.by_value = {id(value) for value in values.values() if self._shared.is_captured(value)}
+        pickler = _UpdatePickler(self._shared, values.values(), memory, spans)
         try:
             data, buffers = pickler.dumps(values)
         except Exception as error:
@@ -294,9 +314,28 @@ class Variables:
         return Update(versions, data, tuple(map(bytearray, buffers)))
 
 
+def _groups_of(variables: list[_Variable], spans: dict[int, Any]) -> Iterator[list[_Variable]]:
+    """Yield the variables that are replaced together, because they share memory or objects and one has changed."""
+
+    def is_joined(first: _Variable, second: _Variable) -> bool:
+        span = spans.get(id(first.value))
+        return (span is not None and span is spans.get(id(second.value))) or first.shares_with(second)
+
+    rest = sorted(variables, key=operator.attrgetter("version"))
+    while rest and rest[-1].version:
+        group = [rest.pop()]
+        for member in group:
+            group += [other for other in rest if is_joined(member, other)]
+            rest = [other for other in rest if other not in group]
+        if len(group) > 1:
+            yield group
+
+
 class _UpdatePickler(Pickler):
-    memory: SharedRanges
-    spans: dict[int, Any]
+    def __init__(self, shared: Shared, values: Iterable[Any], memory: SharedRanges, spans: dict[int, Any]) -> None:
+        super().__init__(shared)
+        self.by_value = {id(value) for value in values if shared.is_captured(value)}
+        self.memory, self.spans = memory, spans
 
     def reducer_override(self, value: Any) -> Any:
         if id(value) in self.spans:
@@ -311,12 +350,22 @@ class _UpdatePickler(Pickler):
         return super().reducer_override(value)
 
 
+class _PartsPickler(_UpdatePickler):
+    def __init__(self, shared: Shared, values: Iterable[Any]) -> None:
+        super().__init__(shared, values, SharedRanges(), {})
+        self.pickled: list[Any] = []
+
+    def dump(self, value: Any) -> None:
+        super().dump(value)
+        self.pickled = [part for _, part in self.memo.copy().values()]
+
+
 class Heir:
     """Applies updates in a worker. A value that a call has assigned stays until the script changes that variable."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._versions: dict[Slot, int] = {}
+        self._versions: dict[Slot, Version] = {}
         self._inherited: dict[Slot, Any] = {}  # for a call that was submitted before the change
         self._pinned: set[Slot] = set()
 
@@ -343,10 +392,14 @@ class Heir:
 
     def apply(self, update: Update) -> None:
         """Give the variables these versions. Runs user code."""
-        versions = dict.fromkeys(self._versions, 0) if update.versions is None else update.versions
-        outdated = [
-            slot for slot in versions if versions[slot] != self._versions.get(slot, 0) and slot not in self._pinned
-        ]
+        versions: Mapping[Slot, Version] = (
+            dict.fromkeys(self._versions, 0) if update.versions is None else update.versions
+        )
+        free = [slot for slot in versions if slot not in self._pinned]
+        outdated = [slot for slot in free if versions[slot] != self._versions.get(slot, 0)]
+        # Another callable may have replaced only some variables of a group.
+        if groups := {versions[slot] for slot in outdated if type(versions[slot]) is frozenset}:
+            outdated += [slot for slot in free if versions[slot] in groups and slot not in outdated]
         values = self._shared.loads(update.data, [*update.buffers]) if any(versions[slot] for slot in outdated) else {}
         for slot in outdated:
             owner, name = slot
