@@ -527,6 +527,61 @@ def test_a_variable_that_shares_nothing_mutable_or_cannot_be_sent_stays_inherite
     """)
 
 
+def test_changes_are_found_through_a_metaclass(run):
+    run("""
+        class Meta(type):
+            made = {}
+            def __call__(cls):
+                return cls.made.setdefault(cls, super().__call__())
+            def read(cls):
+                return rate, getattr(cls, "late", None)
+        class Config(metaclass=Meta):
+            value = 0
+        rate, config = 0, Config()
+        def read(): return Config.read(), Config().value, Config() is config
+        def given(cls): return cls.read()
+        with Pool(1) as pool:
+            for rate in range(3):
+                config.value = rate
+                assert pool.apply(given, [Config]) == given(Config) and pool.apply(read) == read()
+                Meta.late = rate
+                assert pool.apply(read) == read()
+    """)
+
+
+def test_changes_are_found_behind_any_descriptor(run):
+    run("""
+        import enum, functools, numpy, types
+        class inherited(property): pass
+        class scaled(property):
+            def __get__(self, instance, owner): return rate
+        class Sub:
+            value = inherited(lambda self: rate)
+        class Own:
+            value = scaled()
+        class Dynamic:
+            value = types.DynamicClassAttribute(lambda self: rate)
+        class Partial:
+            __call__ = functools.partialmethod(lambda self, _: rate, 0)
+        class Dispatched:
+            @functools.singledispatchmethod
+            def __call__(self, _): return None
+            @__call__.register
+            def _(self, _: int): return rate
+        class Kind(enum.Enum):
+            A = 1
+            @enum.property
+            def scale(self): return rate
+        rate, member, ufuncs = 0, Kind.A, [numpy.frompyfunc(lambda _: rate, 1, 1)]
+        reads = "Sub().value", "Own.value", "Dynamic().value", "Partial()()", "Dispatched()(0)", "Kind.A.scale"
+        for text in *reads, "member.scale", "ufuncs[0](0)":
+            exec(f"def read(): return {text}")
+            with Pool(1) as pool:
+                for rate in range(3):
+                    assert pool.apply(read) == read() == rate, text
+    """)
+
+
 def test_later_views_of_shared_memory_are_shared_but_later_memory_is_refused(run):
     run("""
         import mmap, numpy

@@ -28,6 +28,8 @@ def digest_of(
     def outline_of(part: Any) -> Any:
         if memory is not None and (location := memory.locate(part)) is not None:
             return tuple, location
+        if is_ufunc(part):  # one from `frompyfunc` cannot be pickled
+            return tuple, (id(part),)
         # Arrow's values are immutable, but a new one may have the id() of one that was deleted after the fork.
         return NotImplemented if type(part).__module__ == ARROW else outline_in_process(part)
 
@@ -52,6 +54,11 @@ def digest_of(
     with contextlib.suppress(Exception):
         return _digest(value, table, outline_any, size_max)
     return [id(value)], []
+
+
+def is_ufunc(value: Any) -> bool:
+    """Return whether a value is a `numpy.ufunc`, without importing NumPy."""
+    return type(value).__name__ == "ufunc"
 
 
 def _digest(

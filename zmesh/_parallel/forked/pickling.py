@@ -4,7 +4,6 @@ A class or a sentinel of the program that exists at the fork has a number. A fun
 by that. Any other is copied without its globals: it uses those of the receiver's module.
 """
 
-import functools
 import importlib
 import io
 import marshal
@@ -23,12 +22,7 @@ from zmesh._runtime.values.change_detection import user_modules
 from zmesh._runtime.values.errors import reduce_error
 
 _FUNCTION_ATTRIBUTES = ("__defaults__", "__kwdefaults__", "__dict__", "__qualname__", "__module__", "__doc__")
-WRAPPERS = {  # the attributes in which these hold a class's functions
-    staticmethod: ("__func__",),
-    classmethod: ("__func__",),
-    property: ("fget", "fset", "fdel"),
-    functools.cached_property: ("func",),
-}
+_GENERATED_ATTRIBUTES = frozenset(("_abc_impl", "__dict__", "__weakref__", "__signature__"))
 _thread = threading.local()  # `shared` is the table of the pickle that is being loaded
 
 
@@ -98,9 +92,9 @@ def attributes_of(cls: type[Any]) -> list[str]:
     return [
         name
         for name, value in list(vars(cls).items())
-        if name != "_abc_impl"
+        if name not in _GENERATED_ATTRIBUTES
         and not name.startswith("__annotat")
-        and (not name[0] == name[-1] == "_" or type(value) is types.FunctionType or type(value) in WRAPPERS)
+        and (not name[0] == name[-1] == "_" or hasattr(type(value), "__get__"))
     ]
 
 

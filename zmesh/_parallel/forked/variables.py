@@ -5,6 +5,7 @@ a name. It is compared by a digest: first with its value in the template, and th
 """
 
 import contextlib
+import gc
 import operator
 import sys
 import types
@@ -14,8 +15,8 @@ from typing import Any, NamedTuple
 
 from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction, Call
-from zmesh._parallel.forked.digests import digest_of
-from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
+from zmesh._parallel.forked.digests import digest_of, is_ufunc
+from zmesh._parallel.forked.pickling import Pickler, Shared, attributes_of
 from zmesh._parallel.forked.sharing import Parts
 from zmesh._runtime.values import views
 from zmesh._runtime.values.code_names import assigned_names, global_names
@@ -66,7 +67,7 @@ def namespace_of(shared: Shared, owner: str | int | None) -> Mapping[Any, Any]:
 def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
     """Return a value's digest, and the script's functions and classes in it. A function's own state counts too."""
     digests: list[Any] = []
-    definitions, pending = {}, [value]
+    definitions, wrappers, pending = {}, {}, [value]
     memory = SharedRanges() if shared.mappings else None
     while pending:
         if type(current := pending.pop()) is types.CodeType:  # a new function may get the id() of a deleted one
@@ -75,27 +76,48 @@ def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
             continue
         digest, identities = digest_of(current, memory=memory)
         digests.append(digest)
-        for part in identities:
-            if id(part) not in definitions and (shared.is_captured(part) or type(part) in WRAPPERS):
-                definitions[id(part)] = part
-                pending += _state_of(shared, part)
-    return digests, [part for part in definitions.values() if type(part) not in WRAPPERS]
+        for part in (*identities, *map(type, identities)):
+            if id(part) not in definitions and id(part) not in wrappers:
+                if shared.is_captured(part):
+                    definitions[id(part)] = part
+                    pending += _state_of(shared, part)
+                elif _is_wrapper(part):
+                    wrappers[id(part)] = part
+                    pending += _wrapped_by(part)
+    return digests, list(definitions.values())
+
+
+def _is_wrapper(value: Any) -> bool:
+    """Return whether a value that is compared by identity may hold functions of the script, as a property does."""
+    cls = type(value)
+    return cls not in (types.FunctionType, CachedFunction) and (hasattr(cls, "__get__") or is_ufunc(value))
+
+
+def _wrapped_by(wrapper: Any) -> list[Any]:
+    """Return the callables and descriptors in a wrapper's attributes, and in the fields of a built-in type."""
+    parts = {id(part): part for part in (*getattr(wrapper, "__dict__", {}).values(), *gc.get_referents(wrapper))}
+    return [part for part in parts.values() if callable(part) or _is_wrapper(part)]
 
 
 def _state_of(shared: Shared, definition: Any) -> list[Any]:
     """Return the values that are copied along with a definition."""
     if not shared.is_inherited(definition):
         names = attributes_of(definition)
-        return [*definition.__bases__, names, *map(vars(definition).get, names)]
+        return [type(definition), *definition.__bases__, names, *map(vars(definition).get, names)]
     if type(definition) is CachedFunction:
         return [definition.__wrapped__]
     if type(definition) is not types.FunctionType:
-        return [getattr(definition, name) for name in WRAPPERS.get(type(definition), ())]
+        return []
     state = [*closure_of(definition).values(), definition.__code__, definition.__defaults__]
     for table in definition.__kwdefaults__, vars(definition):
         if table:
             state += (*table, *table.values())
     return state
+
+
+def _bases_of(cls: type[Any]) -> tuple[type[Any], ...]:
+    """Return the classes in which an attribute of a class is looked up."""
+    return *cls.__mro__, *type(cls).__mro__
 
 
 class _Variable:
@@ -237,7 +259,7 @@ class Variables:
             level = self._current([slot for slot in dict.fromkeys(pending) if slot not in found])
             found |= {variable.slot: variable for variable in level}
             pending, parts = [], [part for variable in level for part in variable.definitions]
-        classes = [base for part in seen.values() if issubclass(type(part), type) for base in part.__mro__]
+        classes = [base for part in seen.values() if issubclass(type(part), type) for base in _bases_of(part)]
         own = list(filter(self._shared.is_captured, classes))
         has_new_classes = not all(map(self._shared.is_inherited, own))
         return Needs(list(found.values()), own, self._update_for(found), has_new_classes=has_new_classes)
@@ -272,7 +294,7 @@ class Variables:
         if type(definition) is CachedFunction:
             return []
         slots: list[Slot] = []
-        for base in definition.__mro__:
+        for base in _bases_of(definition):
             if self._shared.is_captured(base) and self._shared.is_inherited(base):
                 number = self._shared.numbers[id(base)]
                 names = self._shared.attributes[number]  # including those that have been deleted
