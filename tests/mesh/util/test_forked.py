@@ -582,6 +582,34 @@ def test_changes_are_found_behind_any_descriptor(run):
     """)
 
 
+def test_a_parametrized_model_keeps_its_class(run):
+    pytest.importorskip("pydantic")
+    run("""
+        import pydantic
+        class Box[T](pydantic.BaseModel):
+            value: T
+        def wrap(value): return Box[int](value=value)
+        def is_text(box): return type(box) is Box[str]
+        with Pool(1) as pool:
+            assert [type(pool.apply(wrap, [1])) for _ in range(2)] == [Box[int]] * 2
+            assert pool.apply(is_text, [Box[str](value="a")])
+    """)
+
+
+def test_enum_members_travel_by_name(run):
+    run("""
+        import enum
+        class Config: pass
+        class Kind(enum.Enum):
+            A, B, C = object(), Config(), float("nan")
+        class Mode(enum.Flag):
+            R, W = 1, 2
+        members = [Mode.R | Mode.W, Mode(0), Mode.R, *Kind]
+        with Pool(1) as pool:
+            assert pool.apply(list, [members]) == members
+    """)
+
+
 def test_later_views_of_shared_memory_are_shared_but_later_memory_is_refused(run):
     run("""
         import mmap, numpy

@@ -4,9 +4,11 @@ A class or a sentinel of the program that exists at the fork has a number. A fun
 by that. Any other is copied without its globals: it uses those of the receiver's module.
 """
 
+import enum
 import importlib
 import io
 import marshal
+import operator
 import pickle
 import sys
 import threading
@@ -20,6 +22,7 @@ from zmesh._parallel.stub import SentAsStub, reduce_to_stub
 from zmesh._runtime.values import reducers
 from zmesh._runtime.values.change_detection import user_modules
 from zmesh._runtime.values.errors import reduce_error
+from zmesh._runtime.values.registrations import origin_of_model
 
 _FUNCTION_ATTRIBUTES = ("__defaults__", "__kwdefaults__", "__dict__", "__qualname__", "__module__", "__doc__")
 _GENERATED_ATTRIBUTES = frozenset(("_abc_impl", "__dict__", "__weakref__", "__signature__"))
@@ -161,6 +164,9 @@ class Pickler(pickle.Pickler):
             return _shared_object, (number,)
         if issubclass(cls, type):
             return self.reduce_class(value)
+        if issubclass(cls, enum.Enum):  # a copy of its value may not equal the original
+            is_named = cls.__members__.get(value._name_) is value  # unlike a combination of flags
+            return (operator.getitem, (cls, value._name_)) if is_named else NotImplemented
         if issubclass(cls, BaseException):
             return reduce_error(value)
         if issubclass(cls, SentAsStub):
@@ -199,6 +205,8 @@ class Pickler(pickle.Pickler):
 
     def reduce_class(self, cls: type[Any]) -> Any:
         """Refer to a class that has no number by name, or copy it."""
+        if (origin := origin_of_model(cls)) is not None:
+            return operator.getitem, origin
         if cls.__module__ != "__main__" and has_name(cls):
             return NotImplemented
         reduced = _cloudpickle_reduce(cls)
