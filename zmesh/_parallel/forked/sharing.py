@@ -8,6 +8,7 @@ from zmesh._runtime.values.shared_arrays import is_array_class
 from zmesh._runtime.values.snapshots import is_constant
 
 _CONTAINERS = (list, dict, set, bytearray, deque)
+_MUTABLE_HASHES: tuple[Any, ...] = (None, object.__hash__)  # a class that hashes its contents is immutable
 
 
 class Parts:
@@ -21,7 +22,7 @@ class Parts:
         samples = {type(part): part for part in pickled}
         kinds = {cls for cls, part in samples.items() if cls not in (tuple, frozenset) and not is_constant(part)}
         plain = {cls for cls in kinds if issubclass(cls, _CONTAINERS) or id(cls) in shared.numbers}
-        mutable = plain | {cls for cls in kinds if cls.__hash__ in (None, object.__hash__) or is_array_class(cls)}
+        mutable = plain | {cls for cls in kinds if cls.__hash__ in _MUTABLE_HASHES or is_array_class(cls)}
         self._value = id(value)
         self._all = {id(part): part for part in pickled if type(part) in mutable}
         # Libraries share their objects and class attributes among unrelated values, as pandas does with an index and
