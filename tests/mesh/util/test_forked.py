@@ -490,6 +490,126 @@ def test_arrays_that_have_changed_together_stay_views_of_each_other(run):
     """)
 
 
+@pytest.mark.parametrize("item", ["Node()", "{}", "[]", "types.SimpleNamespace()", "numpy.zeros(2)"])
+def test_variables_that_share_an_object_are_replaced_together(run, item):
+    run(f"""
+        import numpy, types
+        class Node: pass
+        first, rows = {item}, [[0], [1]]
+        items, index, row = [first], {{"last": rows[1]}}, None
+        def both(): return items[0] is first, len(items)
+        def one(): return len(items)
+        def chosen(): return rows[0] is row, rows[1] is index["last"]
+        with Pool(1) as pool:
+            for step in range(3):
+                for function in both, one, both, chosen:
+                    assert pool.apply(function) == function(), (step, function)
+                items.append({item})
+                row = rows[0]
+                index[step] = step
+    """)
+
+
+def test_a_variable_that_shares_nothing_mutable_or_cannot_be_sent_stays_inherited(run):
+    pytest.importorskip("pandas")
+    run("""
+        import enum, numpy, pandas, threading
+        class Kind(enum.Enum):
+            A = 1
+        dtype, frame = numpy.dtype(float), pandas.DataFrame({"a": [1.0, 2.0]})
+        table, guarded = [frame, numpy.zeros(2), Kind.A, "text"], [threading.Lock(), [1]]
+        def read(): return id(table), id(guarded), len(changed), dtype
+        changed = []
+        with Pool(1) as pool:
+            for value in frame[["a"]], numpy.ones(2), Kind.A, table[-1], guarded[1]:
+                changed.append(value)
+                assert pool.apply(read) == read()
+    """)
+
+
+def test_changes_are_found_through_a_metaclass(run):
+    run("""
+        class Meta(type):
+            made = {}
+            def __call__(cls):
+                return cls.made.setdefault(cls, super().__call__())
+            def read(cls):
+                return rate, getattr(cls, "late", None)
+        class Config(metaclass=Meta):
+            value = 0
+        rate, config = 0, Config()
+        def read(): return Config.read(), Config().value, Config() is config
+        def given(cls): return cls.read()
+        with Pool(1) as pool:
+            for rate in range(3):
+                config.value = rate
+                assert pool.apply(given, [Config]) == given(Config) and pool.apply(read) == read()
+                Meta.late = rate
+                assert pool.apply(read) == read()
+    """)
+
+
+def test_changes_are_found_behind_any_descriptor(run):
+    run("""
+        import enum, functools, numpy, types
+        class inherited(property): pass
+        class scaled(property):
+            def __get__(self, instance, owner): return rate
+        class Sub:
+            value = inherited(lambda self: rate)
+        class Own:
+            value = scaled()
+        class Dynamic:
+            value = types.DynamicClassAttribute(lambda self: rate)
+        class Partial:
+            __call__ = functools.partialmethod(lambda self, _: rate, 0)
+        class Dispatched:
+            @functools.singledispatchmethod
+            def __call__(self, _): return None
+            @__call__.register
+            def _(self, _: int): return rate
+        class Kind(enum.Enum):
+            A = 1
+            @enum.property
+            def scale(self): return rate
+        rate, member, ufuncs = 0, Kind.A, [numpy.frompyfunc(lambda _: rate, 1, 1)]
+        reads = "Sub().value", "Own.value", "Dynamic().value", "Partial()()", "Dispatched()(0)", "Kind.A.scale"
+        for text in *reads, "member.scale", "ufuncs[0](0)":
+            exec(f"def read(): return {text}")
+            with Pool(1) as pool:
+                for rate in range(3):
+                    assert pool.apply(read) == read() == rate, text
+    """)
+
+
+def test_a_parametrized_model_keeps_its_class(run):
+    pytest.importorskip("pydantic")
+    run("""
+        import pydantic
+        class Box[T](pydantic.BaseModel):
+            value: T
+        def wrap(value): return Box[int](value=value)
+        def is_text(box): return type(box) is Box[str]
+        with Pool(1) as pool:
+            assert [type(pool.apply(wrap, [1])) for _ in range(2)] == [Box[int]] * 2
+            assert pool.apply(is_text, [Box[str](value="a")])
+    """)
+
+
+def test_enum_members_travel_by_name(run):
+    run("""
+        import enum
+        class Config: pass
+        class Kind(enum.Enum):
+            A, B, C = object(), Config(), float("nan")
+        class Mode(enum.Flag):
+            R, W = 1, 2
+        members = [Mode.R | Mode.W, Mode(0), Mode.R, *Kind]
+        with Pool(1) as pool:
+            assert pool.apply(list, [members]) == members
+    """)
+
+
 def test_later_views_of_shared_memory_are_shared_but_later_memory_is_refused(run):
     run("""
         import mmap, numpy

@@ -4,10 +4,11 @@ A class or a sentinel of the program that exists at the fork has a number. A fun
 by that. Any other is copied without its globals: it uses those of the receiver's module.
 """
 
-import functools
+import enum
 import importlib
 import io
 import marshal
+import operator
 import pickle
 import sys
 import threading
@@ -21,14 +22,10 @@ from zmesh._parallel.stub import SentAsStub, reduce_to_stub
 from zmesh._runtime.values import reducers
 from zmesh._runtime.values.change_detection import user_modules
 from zmesh._runtime.values.errors import reduce_error
+from zmesh._runtime.values.registrations import origin_of_model
 
 _FUNCTION_ATTRIBUTES = ("__defaults__", "__kwdefaults__", "__dict__", "__qualname__", "__module__", "__doc__")
-WRAPPERS = {  # the attributes in which these hold a class's functions
-    staticmethod: ("__func__",),
-    classmethod: ("__func__",),
-    property: ("fget", "fset", "fdel"),
-    functools.cached_property: ("func",),
-}
+_GENERATED_ATTRIBUTES = frozenset(("_abc_impl", "__dict__", "__weakref__", "__signature__"))
 _thread = threading.local()  # `shared` is the table of the pickle that is being loaded
 
 
@@ -98,9 +95,9 @@ def attributes_of(cls: type[Any]) -> list[str]:
     return [
         name
         for name, value in list(vars(cls).items())
-        if name != "_abc_impl"
+        if name not in _GENERATED_ATTRIBUTES
         and not name.startswith("__annotat")
-        and (not name[0] == name[-1] == "_" or type(value) is types.FunctionType or type(value) in WRAPPERS)
+        and (not name[0] == name[-1] == "_" or hasattr(type(value), "__get__"))
     ]
 
 
@@ -167,6 +164,9 @@ class Pickler(pickle.Pickler):
             return _shared_object, (number,)
         if issubclass(cls, type):
             return self.reduce_class(value)
+        if issubclass(cls, enum.Enum):  # a copy of its value may not equal the original
+            is_named = cls.__members__.get(value._name_) is value  # unlike a combination of flags
+            return (operator.getitem, (cls, value._name_)) if is_named else NotImplemented
         if issubclass(cls, BaseException):
             return reduce_error(value)
         if issubclass(cls, SentAsStub):
@@ -205,6 +205,8 @@ class Pickler(pickle.Pickler):
 
     def reduce_class(self, cls: type[Any]) -> Any:
         """Refer to a class that has no number by name, or copy it."""
+        if (origin := origin_of_model(cls)) is not None:
+            return operator.getitem, origin
         if cls.__module__ != "__main__" and has_name(cls):
             return NotImplemented
         reduced = _cloudpickle_reduce(cls)

@@ -4,17 +4,20 @@ A variable is a global that a call's functions name, an attribute of one of the 
 a name. It is compared by a digest: first with its value in the template, and then with its previous value.
 """
 
+import contextlib
+import gc
 import operator
 import sys
 import types
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from time import perf_counter
 from typing import Any, NamedTuple
 
 from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction, Call
-from zmesh._parallel.forked.digests import digest_of
-from zmesh._parallel.forked.pickling import WRAPPERS, Pickler, Shared, attributes_of
+from zmesh._parallel.forked.digests import digest_of, is_ufunc
+from zmesh._parallel.forked.pickling import Pickler, Shared, attributes_of
+from zmesh._parallel.forked.sharing import Parts
 from zmesh._runtime.values import views
 from zmesh._runtime.values.code_names import assigned_names, global_names
 from zmesh._runtime.values.shared_arrays import SharedRanges
@@ -27,6 +30,8 @@ SMALL_BYTES_MAX = 64 * 1024  # only in a variable up to this size is it noticed 
 
 # The owner is the name of a module, the number of a class, or None for `Shared.functions`.
 type Slot = tuple[str | int | None, Any]
+# Variables that are replaced together have one version, which consists of their own.
+type Version = int | frozenset[tuple[Slot, int]]
 
 
 class Absent:
@@ -46,7 +51,7 @@ class Update(NamedTuple):
         buffers: The data of its arrays.
     """
 
-    versions: dict[Slot, int] | None
+    versions: dict[Slot, Version] | None
     data: bytes = b""
     buffers: tuple[Any, ...] = ()
 
@@ -62,7 +67,7 @@ def namespace_of(shared: Shared, owner: str | int | None) -> Mapping[Any, Any]:
 def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
     """Return a value's digest, and the script's functions and classes in it. A function's own state counts too."""
     digests: list[Any] = []
-    definitions, pending = {}, [value]
+    definitions, wrappers, pending = {}, {}, [value]
     memory = SharedRanges() if shared.mappings else None
     while pending:
         if type(current := pending.pop()) is types.CodeType:  # a new function may get the id() of a deleted one
@@ -71,27 +76,48 @@ def examine(shared: Shared, value: Any) -> tuple[Any, list[Any]]:
             continue
         digest, identities = digest_of(current, memory=memory)
         digests.append(digest)
-        for part in identities:
-            if id(part) not in definitions and (shared.is_captured(part) or type(part) in WRAPPERS):
-                definitions[id(part)] = part
-                pending += _state_of(shared, part)
-    return digests, [part for part in definitions.values() if type(part) not in WRAPPERS]
+        for part in (*identities, *map(type, identities)):
+            if id(part) not in definitions and id(part) not in wrappers:
+                if shared.is_captured(part):
+                    definitions[id(part)] = part
+                    pending += _state_of(shared, part)
+                elif _is_wrapper(part):
+                    wrappers[id(part)] = part
+                    pending += _wrapped_by(part)
+    return digests, list(definitions.values())
+
+
+def _is_wrapper(value: Any) -> bool:
+    """Return whether a value that is compared by identity may hold functions of the script, as a property does."""
+    cls = type(value)
+    return cls not in (types.FunctionType, CachedFunction) and (hasattr(cls, "__get__") or is_ufunc(value))
+
+
+def _wrapped_by(wrapper: Any) -> list[Any]:
+    """Return the callables and descriptors in a wrapper's attributes, and in the fields of a built-in type."""
+    parts = {id(part): part for part in (*getattr(wrapper, "__dict__", {}).values(), *gc.get_referents(wrapper))}
+    return [part for part in parts.values() if callable(part) or _is_wrapper(part)]
 
 
 def _state_of(shared: Shared, definition: Any) -> list[Any]:
     """Return the values that are copied along with a definition."""
     if not shared.is_inherited(definition):
         names = attributes_of(definition)
-        return [*definition.__bases__, names, *map(vars(definition).get, names)]
+        return [type(definition), *definition.__bases__, names, *map(vars(definition).get, names)]
     if type(definition) is CachedFunction:
         return [definition.__wrapped__]
     if type(definition) is not types.FunctionType:
-        return [getattr(definition, name) for name in WRAPPERS.get(type(definition), ())]
+        return []
     state = [*closure_of(definition).values(), definition.__code__, definition.__defaults__]
     for table in definition.__kwdefaults__, vars(definition):
         if table:
             state += (*table, *table.values())
     return state
+
+
+def _bases_of(cls: type[Any]) -> tuple[type[Any], ...]:
+    """Return the classes in which an attribute of a class is looked up."""
+    return *cls.__mro__, *type(cls).__mro__
 
 
 class _Variable:
@@ -107,6 +133,7 @@ class _Variable:
         self.version = 0
         self.is_unverified = False
         self._free = FREE_COMPARISONS
+        self._parts: Parts | None = None
         self._examine(namespace.get(slot[1], Absent))
 
     def _examine(self, value: Any) -> None:
@@ -146,16 +173,33 @@ class _Variable:
         if self.is_unverified:
             self._compare(self.value)
 
+    def shares_with(self, other: "_Variable") -> bool:
+        """Return whether two variables can be sent, and have a mutable object in common."""
+        if self._constant_state is not None or other._constant_state is not None:
+            return False
+        return self._find_parts().overlap(other._find_parts())
+
+    def _find_parts(self) -> Parts:
+        if self._parts is None:
+            pickler = _PartsPickler(self._shared, [self.value])
+            with contextlib.suppress(Exception):  # workers keep a value that cannot be sent
+                pickler.dumps(self.value)
+            self._parts = Parts(self._shared, self.value, pickler.pickled)
+        return self._parts
+
     def _may_compare(self) -> bool:
         self._free -= 1
         return budget_allows(self._cost_s) or self._free >= 0
 
     def _compare(self, value: Any) -> bool:
         before, was_unverified, self.is_unverified = self.digest, self.is_unverified, False
+        if value is not self.value:
+            self._parts = None
         self._examine(value)
         if self.digest == before:
             return False
         self.version += 1
+        self._parts = None
         if was_unverified:
             raise changed_in_place(self.slot[1] if isinstance(self.slot[1], str) else value.__qualname__)
         return True
@@ -215,7 +259,7 @@ class Variables:
             level = self._current([slot for slot in dict.fromkeys(pending) if slot not in found])
             found |= {variable.slot: variable for variable in level}
             pending, parts = [], [part for variable in level for part in variable.definitions]
-        classes = [base for part in seen.values() if issubclass(type(part), type) for base in part.__mro__]
+        classes = [base for part in seen.values() if issubclass(type(part), type) for base in _bases_of(part)]
         own = list(filter(self._shared.is_captured, classes))
         has_new_classes = not all(map(self._shared.is_inherited, own))
         return Needs(list(found.values()), own, self._update_for(found), has_new_classes=has_new_classes)
@@ -250,7 +294,7 @@ class Variables:
         if type(definition) is CachedFunction:
             return []
         slots: list[Slot] = []
-        for base in definition.__mro__:
+        for base in _bases_of(definition):
             if self._shared.is_captured(base) and self._shared.is_inherited(base):
                 number = self._shared.numbers[id(base)]
                 names = self._shared.attributes[number]  # including those that have been deleted
@@ -275,18 +319,16 @@ class Variables:
         return [self._known[slot] for slot in slots]
 
     def _update_for(self, variables: dict[Slot, _Variable]) -> Update:
-        versions = {slot: variable.version for slot, variable in variables.items()}
+        versions: dict[Slot, Version] = {slot: variable.version for slot, variable in variables.items()}
         if not any(versions.values()):
             return Update(versions)
-        pickler = _UpdatePickler(self._shared)
-        pickler.memory = SharedRanges()
-        private = [variable.value for variable in variables.values() if not pickler.memory.locate(variable.value)]
-        spans = pickler.spans = views.spans_of(private)
-        for span in {id(span): span for span in spans.values()}.values():  # arrays that overlap are replaced together
-            group = {slot: one.version for slot, one in variables.items() if spans.get(id(one.value)) is span}
-            versions |= dict.fromkeys(group, hash(tuple(group.items())) if any(group.values()) else 0)
+        memory = SharedRanges()
+        spans = views.spans_of(variable.value for variable in variables.values() if not memory.locate(variable.value))
+        for group in _groups_of(list(variables.values()), spans):
+            own = {variable.slot: variable.version for variable in group}
+            versions |= dict.fromkeys(own, frozenset(own.items()))
         values = {slot: variable.value for slot, variable in variables.items() if versions[slot]}
-        pickler.by_value = {id(value) for value in values.values() if self._shared.is_captured(value)}
+        pickler = _UpdatePickler(self._shared, values.values(), memory, spans)
         try:
             data, buffers = pickler.dumps(values)
         except Exception as error:
@@ -294,9 +336,28 @@ class Variables:
         return Update(versions, data, tuple(map(bytearray, buffers)))
 
 
+def _groups_of(variables: list[_Variable], spans: dict[int, Any]) -> Iterator[list[_Variable]]:
+    """Yield the variables that are replaced together, because they share memory or objects and one has changed."""
+
+    def is_joined(first: _Variable, second: _Variable) -> bool:
+        span = spans.get(id(first.value))
+        return (span is not None and span is spans.get(id(second.value))) or first.shares_with(second)
+
+    rest = sorted(variables, key=operator.attrgetter("version"))
+    while rest and rest[-1].version:
+        group = [rest.pop()]
+        for member in group:
+            group += [other for other in rest if is_joined(member, other)]
+            rest = [other for other in rest if other not in group]
+        if len(group) > 1:
+            yield group
+
+
 class _UpdatePickler(Pickler):
-    memory: SharedRanges
-    spans: dict[int, Any]
+    def __init__(self, shared: Shared, values: Iterable[Any], memory: SharedRanges, spans: dict[int, Any]) -> None:
+        super().__init__(shared)
+        self.by_value = {id(value) for value in values if shared.is_captured(value)}
+        self.memory, self.spans = memory, spans
 
     def reducer_override(self, value: Any) -> Any:
         if id(value) in self.spans:
@@ -311,12 +372,22 @@ class _UpdatePickler(Pickler):
         return super().reducer_override(value)
 
 
+class _PartsPickler(_UpdatePickler):
+    def __init__(self, shared: Shared, values: Iterable[Any]) -> None:
+        super().__init__(shared, values, SharedRanges(), {})
+        self.pickled: list[Any] = []
+
+    def dump(self, value: Any) -> None:
+        super().dump(value)
+        self.pickled = [part for _, part in self.memo.copy().values()]
+
+
 class Heir:
     """Applies updates in a worker. A value that a call has assigned stays until the script changes that variable."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._versions: dict[Slot, int] = {}
+        self._versions: dict[Slot, Version] = {}
         self._inherited: dict[Slot, Any] = {}  # for a call that was submitted before the change
         self._pinned: set[Slot] = set()
 
@@ -343,10 +414,14 @@ class Heir:
 
     def apply(self, update: Update) -> None:
         """Give the variables these versions. Runs user code."""
-        versions = dict.fromkeys(self._versions, 0) if update.versions is None else update.versions
-        outdated = [
-            slot for slot in versions if versions[slot] != self._versions.get(slot, 0) and slot not in self._pinned
-        ]
+        versions: Mapping[Slot, Version] = (
+            dict.fromkeys(self._versions, 0) if update.versions is None else update.versions
+        )
+        free = [slot for slot in versions if slot not in self._pinned]
+        outdated = [slot for slot in free if versions[slot] != self._versions.get(slot, 0)]
+        # Another callable may have replaced only some variables of a group.
+        if groups := {versions[slot] for slot in outdated if type(versions[slot]) is frozenset}:
+            outdated += [slot for slot in free if versions[slot] in groups and slot not in outdated]
         values = self._shared.loads(update.data, [*update.buffers]) if any(versions[slot] for slot in outdated) else {}
         for slot in outdated:
             owner, name = slot
