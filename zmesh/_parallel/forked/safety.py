@@ -43,8 +43,8 @@ def may_fork() -> bool:
     current = threading.current_thread()
     if not all(thread is current or thread.name.startswith(_HARMLESS_THREADS) for thread in threading.enumerate()):
         return False
-    memory = [name for _, _, name, _ in _system.shared_mappings() if name.startswith("/dev/shm/")]
-    return all(path in memory or _can_be_shared(fd, path) for fd, path in own_descriptors().items())
+    mapped = {name for _, _, name, _ in _system.shared_mappings()}
+    return all(path in mapped or _can_be_shared(fd, path) for fd, path in own_descriptors().items())
 
 
 def has_threads() -> bool:
@@ -76,7 +76,7 @@ def access_mode(fd: int) -> int | None:
 
 
 def _can_be_shared(fd: int, path: str) -> bool:
-    """Databases, writable memory maps of files, connections, pipes to subprocesses and GPUs cannot."""
+    """Databases, connections, pipes to subprocesses and GPUs cannot."""
     if (mode := access_mode(fd)) is not None:
         return mode != os.O_RDWR
     if path.startswith(("pipe:", "socket:")):
