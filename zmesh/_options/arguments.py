@@ -90,8 +90,9 @@ def _parameters(function: Callable[..., Any]) -> list[Parameter]:
         if not function.keywords and not has_gaps and len(function.args) <= plain.__code__.co_argcount:
             return parameters[len(function.args) :]
     import inspect
+    from annotationlib import Format
 
-    signature = inspect.signature(function, follow_wrapped=False)
+    signature = inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
     return [(one.name, int(one.kind), one.default is not one.empty) for one in signature.parameters.values()]
 
 

@@ -4,6 +4,7 @@ An annotation is a string if it is quoted, or under `from __future__ import anno
 bytecode, so code_names.py does not find them.
 """
 
+import annotationlib
 import ast
 import copy
 import dataclasses
@@ -17,12 +18,26 @@ from typing import Any
 from zmesh._base.functions import code_objects
 
 
+def of_function(function: types.FunctionType) -> dict[str, Any]:
+    """Return a function's annotations, with forward references or text for those that cannot be evaluated."""
+    try:
+        return annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+    except Exception:
+        return annotationlib.get_annotations(function, format=annotationlib.Format.STRING)
+
+
+def evaluated_copy(function: types.FunctionType) -> types.FunctionType:
+    """Return a copy of a function whose `__annotations__` can be read without an error."""
+    twin = types.FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
+    for name in ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__dict__"):
+        setattr(twin, name, getattr(function, name))
+    twin.__annotations__ = of_function(function)
+    return twin
+
+
 def names_in(function: types.FunctionType) -> list[str]:
     """Return the names in the string annotations of a function, and of the functions that its body defines."""
-    try:
-        own = list(function.__annotations__.values())
-    except NameError:  # annotations are evaluated on access
-        own = []
+    own = of_function(function).values()
     return [name for annotation in (*own, *_nested_annotations(function.__code__)) for name in _names_of(annotation)]
 
 

@@ -8,6 +8,7 @@ the current values of the script's variables.
 Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__
 """
 
+import copy
 import enum
 import functools
 import io
@@ -136,12 +137,21 @@ def join(left_out: list[Any]) -> AbstractContextManager[None]:
     return THREAD.using(left_out=left_out)
 
 
-def _dump(mixin: type, value: Any, out_of_band: bool, *arguments: Any) -> tuple[bytes, list[Any], Any]:
+def _dump(
+    mixin: type, value: Any, out_of_band: bool, *arguments: Any, checks_hints: bool = False
+) -> tuple[bytes, list[Any], Any]:
     _register_by_value_modules()
     buffers: list[Any] = []
     with io.BytesIO() as file:
         pickler = _with_cloudpickle(mixin)(file, buffers.append if out_of_band else None, *arguments)
-        pickler.dump(value)
+        pickler.checks_hints = checks_hints
+        try:
+            pickler.dump(value)
+        except Exception as error:
+            if checks_hints or not pickler.has_hints or isinstance(error, MemoryError) or is_from_handler(error):
+                raise
+            pickler.forget_definitions()
+            return _dump(mixin, value, out_of_band, *arguments, checks_hints=True)
         if pickler.generators:
             renewed = {name for function in pickler.generators for name in assigned_names(function.__code__)}
             renewed |= (THREAD.pool or Pool()).used_by_initializer
@@ -216,6 +226,8 @@ class _Pickler:
         self.classes: list[type[Any]] = []
         self.in_capsules: list[type[Any]] = []  # further classes, whose instances the receiver may create
         self.lists_subclasses = False
+        # Finding the annotations of functions that cannot be pickled is slow, so only a second attempt does that.
+        self.has_hints = self.checks_hints = False
         self.generators: dict[types.FunctionType, dict[str, Any]] = {}  # the random generators that each one captures
         super().__init__(file, 5, buffer_callback=buffer_callback)  # type: ignore[call-arg]
 
@@ -262,6 +274,11 @@ class _Pickler:
             raise shared_arrays.refusal(f"an inherited {type(value).__name__}")
         return shared_arrays.read_only, (value.copy("A"),)
 
+    def forget_definitions(self) -> None:
+        """Note that this pickle is not sent, so that the receiver will not have what it defines."""
+        if self._captured is not None:
+            self._captured.defined.clear()
+
     def with_versions(self, value: Any) -> Call:
         """Wrap a value that was just pickled, so that the receiver learns the versions of its classes."""
         attributes = {cls: classes.flatten(*parts) for cls, parts in self.versioned.items()}
@@ -271,6 +288,10 @@ class _Pickler:
     def _reduce_definition(self, value: Any, name: str) -> Any:
         if self._pool is not None and self._pool.has_script and value.__module__ == "__main__" and is_bound(value):
             return NotImplemented
+        if name.endswith("__annotate__"):  # `update_wrapper` copies this function to a wrapper that is an object
+            self.has_hints = True
+            if self.checks_hints and failure_of(value) is not None:
+                return types.NoneType, ()
         if (cached := self._reduce_to_capsule(value, name)) is not None:
             return cached
         reduced = self._cloudpickle(value)
@@ -300,7 +321,14 @@ class _Pickler:
         """Return cloudpickle's reduce tuple for a function or class."""
         if type(value) is CachedFunction:
             return _reduce_cached(value)
-        return super().reducer_override(value)  # type: ignore[misc]
+        try:
+            return super().reducer_override(value)  # type: ignore[misc]
+        except Exception as error:  # cloudpickle evaluates annotations, whose names may exist only for type checkers
+            if type(value) is not types.FunctionType or is_from_handler(error):
+                raise
+        from zmesh._runtime.values import annotations
+
+        return super().reducer_override(annotations.evaluated_copy(value))  # type: ignore[misc]
 
     def _reduce_to_capsule(self, value: Any, name: str) -> Any:
         """Return how to send the cached pickle of a definition, or None if this pickle cannot use one."""
@@ -336,6 +364,9 @@ class _Pickler:
         if resolve_lazy_imports(namespace, names, function.__code__):
             reduced = self._cloudpickle(function)  # reduce again, to include the newly imported submodules
         create, arguments, (attributes, slots), _, _, setter = reduced
+        self.has_hints = self.has_hints or bool(slots["__annotations__"])
+        if self.checks_hints:
+            slots["__annotations__"] = _sendable_annotations(slots["__annotations__"])
         if self._pool is not None:
             names = self._without_initialized(function, names, self._pool.initialized)
         if THREAD.omitted:
@@ -382,6 +413,10 @@ class _Pickler:
             recipe.attributes["__annotations_cache__"] = _sendable_annotations(hints)
         if THREAD.sends_annotations:
             recipe.attributes.update(_evaluated_fields(cls))
+        if fields := recipe.attributes.get("__dataclass_fields__"):
+            self.has_hints = True
+            if self.checks_hints:
+                recipe.attributes["__dataclass_fields__"] = _sendable_fields(fields)
         own = _unpicklable(recipe.attributes) if self._reducer is None and _is_wrapped_in_module(cls) else []
         recipe.attributes.update({name: modules.own_value(cls.__module__, name, cls.__qualname__) for name in own})
         if self._captured is not None:
@@ -503,6 +538,16 @@ def _sendable_annotations(hints: dict[str, Any]) -> dict[str, Any]:
     return (
         hints | replaced if replaced else hints
     )  # a dataclass's __init__ holds the same dict, and memo's keys show it
+
+
+def _sendable_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Like `_sendable_annotations`, for the fields of a dataclass."""
+    sendable = dict(fields)
+    for name, hint in _sendable_annotations({name: field.type for name, field in fields.items()}).items():
+        if hint is not fields[name].type:
+            sendable[name] = copy.copy(fields[name])
+            sendable[name].type = hint
+    return sendable
 
 
 def _evaluated_fields(cls: type[Any]) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """Pickle reducers for values that pickle and cloudpickle reject or copy incorrectly."""
 
+import contextlib
 import copyreg
 import functools
 import importlib
@@ -64,6 +65,11 @@ def table() -> DispatchTable:
     tempfile = sys.modules.get("tempfile")
     if tempfile is not None:
         reducers[tempfile._TemporaryFileWrapper] = _reduce_temporary
+    subclasses = property.__subclasses__()
+    for cls in subclasses:
+        subclasses += type.__subclasses__(cls)
+        if cls.__module__ == "__main__" and cls.__reduce__ is object.__reduce__:
+            reducers.setdefault(cls, _reduce_property)
     return reducers
 
 
@@ -76,6 +82,8 @@ def _path_reducer() -> DispatchTable:
 def _own_reducers() -> DispatchTable:
     import cloudpickle
 
+    from zmesh._runtime.values import type_hints
+
     inherited = cloudpickle.Pickler.dispatch_table
 
     def reduce_code(code: types.CodeType) -> Any:
@@ -87,12 +95,35 @@ def _own_reducers() -> DispatchTable:
         return (create, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
 
     return {cls: reducer for cls, reducer in inherited.items() if copyreg.dispatch_table.get(cls) is not reducer} | {
+        **type_hints.reducers(),
         types.CodeType: reduce_code,
+        functools.partialmethod: lambda method: (functools.partialmethod, (method.func,), vars(method)),
+        contextlib._GeneratorContextManager: _reduce_context_manager,
+        contextlib._AsyncGeneratorContextManager: _reduce_context_manager,
         typing.NewType: lambda new: (typing.NewType, (new.__name__, new.__supertype__), vars(new)),
         struct.Struct: lambda layout: (struct.Struct, (layout.format,)),
         weakref.WeakKeyDictionary: lambda weak: (weakref.WeakKeyDictionary, (dict(weak),)),
         weakref.WeakValueDictionary: lambda weak: (weakref.WeakValueDictionary, (dict(weak),)),
     }
+
+
+def _reduce_context_manager(manager: Any) -> Any:
+    """Reduce a result of `contextmanager`, which a function that it decorates holds. Entering it deletes `func`."""
+    if not hasattr(manager, "func"):
+        return manager.__reduce_ex__(5)
+    return type(manager), (manager.func, manager.args, manager.kwds)
+
+
+def _reduce_property(descriptor: property) -> Any:
+    accessors = descriptor.fget, descriptor.fset, descriptor.fdel
+    return make_property, (type(descriptor), *accessors), object.__getstate__(descriptor)
+
+
+def make_property(cls: type[property], *accessors: Any) -> property:
+    """Create an instance of a subclass of `property`, whose own constructor may take other arguments."""
+    descriptor = property.__new__(cls)
+    property.__init__(descriptor, *accessors)
+    return descriptor
 
 
 # Objects that are pickled by name.
