@@ -14,6 +14,7 @@ import inspect
 import re
 import uuid
 import weakref
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -260,7 +261,7 @@ class Memo:
         """Return {parameter name: value}, so that positional and keyword forms of a call have the same key."""
         try:
             if self._signature is None:
-                self._signature = inspect.signature(self._function)
+                self._signature = inspect.signature(self._function, annotation_format=Format.FORWARDREF)
             bound = self._signature.bind(*args, **kwargs)
         except TypeError, ValueError:  # a function in C without a signature
             return {f"={name}": value for name, value in [*enumerate(args), *kwargs.items()]}

@@ -13,10 +13,11 @@ import pickle
 import struct
 import sys
 import types
+from annotationlib import ForwardRef
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeAliasType
 
 import numpy as np
 from joblib.hashing import NumpyHasher
@@ -34,7 +35,7 @@ from zmesh._moved import hashed_path
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import sentinels, serialization
+from zmesh._runtime.values import sentinels, serialization, type_hints
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 
@@ -120,12 +121,13 @@ def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
 
 
 class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
-    def __init__(self, this_pass: _Pass, visited: list[Any]) -> None:
+    def __init__(self, this_pass: _Pass, visited: list[Any], *, is_attribute: bool = False) -> None:
         super().__init__()
         if pickling.REDUCERS:
             self.dispatch_table = pickling.dispatch_table()
         self._pass = this_pass
         self._visited = visited  # functions and classes seen so far: they may refer to themselves
+        self._is_attribute = is_attribute  # whether `_attributes` has a substitute for what cannot be hashed
         self._is_complete = True  # if a part of a dict fails, joblib tries again, and may then skip that part
 
     def save(self, value: Any) -> None:
@@ -216,7 +218,24 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             return "OrderedDict", list(value.items())
         if type(value) in (datetime.datetime, datetime.time) and value.fold:  # joblib's version of pickle drops it
             return "fold", value.replace(fold=0)
+        if type(value) is TypeAliasType and (value.__module__ == "__main__" or not type_hints.is_global(value)):
+            return self._of_hint(value, "type_params", "value")
+        if self._is_attribute:  # stored keys depend on what `_attributes` makes of the values below
+            return value
+        if type(value) in type_hints.VARIABLES and not type_hints.is_global(value):
+            return self._of_hint(value, "bound", "constraints", "default")
+        if type(value) is ForwardRef and getattr(value, "__globals__", None) is not None:
+            return "reference", type_hints.text_of(value)
+        if isinstance(value, contextlib._GeneratorContextManagerBase) and hasattr(value, "func"):
+            return "context manager", value.func, value.args, value.kwds
         return value
+
+    def _of_hint(self, hint: Any, *names: str) -> Any:
+        """Return what stands for a type alias or variable, whose parts may refer to it."""
+        if any(one is hint for one in self._visited):
+            return "met", hint.__name__
+        parts = [type_hints.part_of(hint, name) for name in names]
+        return type(hint).__name__, hint.__name__, _digest(parts, self._pass, [*self._visited, hint])
 
     def _of_root(self, thing: Any) -> str:
         """Return the digest of a function or class. For a module-level one it is cached until something changes."""
@@ -294,7 +313,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 value = value.func
             elif isinstance(value, functools.singledispatchmethod):
                 value = value.dispatcher.registry
-            count, hasher = len(self._visited), _Hasher(self._pass, self._visited)
+            count, hasher = len(self._visited), _Hasher(self._pass, self._visited, is_attribute=True)
             try:
                 text = hasher.hash(value)
             except Exception as error:
@@ -340,7 +359,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
 
     def _part(self, value: Any) -> str:
         """Return the digest of an element of an unordered collection, independently of the other elements."""
-        hasher = _Hasher(self._pass, list(self._visited))
+        hasher = _Hasher(self._pass, list(self._visited), is_attribute=self._is_attribute)
         found: str = hasher.hash(value)
         self._is_complete &= hasher._is_complete
         return found
