@@ -3,7 +3,10 @@
 import functools
 from collections.abc import Iterator
 from types import CellType, CodeType, FunctionType
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import inspect
 
 # Flags of code objects, as documented in `inspect`.
 CO_VARARGS = 0x04
@@ -58,3 +61,11 @@ def code_objects(code: CodeType) -> Iterator[CodeType]:
 def is_singledispatch(function: FunctionType) -> bool:
     """Return whether `singledispatch` has made this function. A wrapper around one only has its attributes."""
     return function.__globals__.get("__name__") == "functools" and "registry" in vars(function)
+
+
+def signature_of(function: Any, *, follow_wrapped: bool = True) -> "inspect.Signature":
+    """Like `inspect.signature`, which raises NameError if an annotation has a name that only type checkers import."""
+    import inspect
+    from annotationlib import Format
+
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)

@@ -14,12 +14,12 @@ import inspect
 import re
 import uuid
 import weakref
-from annotationlib import Format
 from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zmesh._base.bounded import BoundedDict
+from zmesh._base.functions import signature_of
 from zmesh._base.log import warn
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
@@ -261,7 +261,7 @@ class Memo:
         """Return {parameter name: value}, so that positional and keyword forms of a call have the same key."""
         try:
             if self._signature is None:
-                self._signature = inspect.signature(self._function, annotation_format=Format.FORWARDREF)
+                self._signature = signature_of(self._function)
             bound = self._signature.bind(*args, **kwargs)
         except TypeError, ValueError:  # a function in C without a signature
             return {f"={name}": value for name, value in [*enumerate(args), *kwargs.items()]}

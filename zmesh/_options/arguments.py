@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.dataclass import dataclass
-from zmesh._base.functions import CO_VARARGS, CO_VARKEYWORDS, plain_function
+from zmesh._base.functions import CO_VARARGS, CO_VARKEYWORDS, plain_function, signature_of
 from zmesh.exceptions import ArgumentError
 
 if TYPE_CHECKING:  # it is slow to import, and valid positional calls of plain functions do not need it
@@ -89,10 +89,7 @@ def _parameters(function: Callable[..., Any]) -> list[Parameter]:
         has_gaps = any(arg is functools.Placeholder for arg in function.args)
         if not function.keywords and not has_gaps and len(function.args) <= plain.__code__.co_argcount:
             return parameters[len(function.args) :]
-    import inspect
-    from annotationlib import Format
-
-    signature = inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+    signature = signature_of(function, follow_wrapped=False)
     return [(one.name, int(one.kind), one.default is not one.empty) for one in signature.parameters.values()]
 
 

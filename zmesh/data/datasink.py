@@ -1,6 +1,5 @@
 """`Datasink`, the extension point for writing a dataset to a destination of your own, as in Ray Data."""
 
-import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,6 +9,7 @@ import pyarrow as pa
 
 from zmesh._api import internal
 from zmesh._base import pickling
+from zmesh._base.functions import signature_of
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine.base.task_context import TaskContext
 from zmesh.data._engine.conversion.batch_formats import with_structs
@@ -124,7 +124,7 @@ class _Writer:
     def start(self, schema: pa.Schema | None) -> None:
         if not self._is_started:
             self._is_started = True
-            takes_schema = bool(inspect.signature(self._sink.on_write_start).parameters)  # not in older Ray versions
+            takes_schema = bool(signature_of(self._sink.on_write_start).parameters)  # not in older Ray versions
             self._sink.on_write_start(*([schema] if takes_schema else []))
 
     def _numbered(self, source: Iterable[Block]) -> Iterator[tuple[int, Block]]:

@@ -1,8 +1,9 @@
 """User callbacks: which process runs them, and which arguments they get."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
+
+from zmesh._base.functions import signature_of
 
 RUNNER_ARGUMENTS = {"metrics_logger", "env", "env_index", "env_runner", "rl_module"}
 
@@ -41,7 +42,7 @@ class Callback:
 
     def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
-        parameters = inspect.signature(function).parameters.values()
+        parameters = signature_of(function).parameters.values()
         self._takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
         self.names = {parameter.name for parameter in parameters}
         self.required = {parameter.name for parameter in parameters if parameter.default is parameter.empty}

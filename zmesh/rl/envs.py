@@ -4,7 +4,6 @@
 """
 
 import copy
-import inspect
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from zmesh._base.functions import signature_of
 from zmesh.exceptions import ConfigError, EnvError
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._multi_agent.adapters import TurnBasedEnv, is_multi_agent
@@ -184,7 +184,7 @@ def _factory_from_spec(spec: Any, env_config: dict[str, Any]) -> EnvFactory:
 def _factory_from_function(name: str, function: Callable[..., Any], env_config: dict[str, Any]) -> EnvFactory:
     """Return a factory that passes env_config in the form that the function expects."""
     try:
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = list(signature_of(function).parameters.values())
     except ValueError:  # some built-in functions have no signature
         parameters = []
     named = [
@@ -201,7 +201,7 @@ def _factory_from_function(name: str, function: Callable[..., Any], env_config: 
 
 def _accepts_argument(function: Callable[..., Any], name: str) -> bool:
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = signature_of(function).parameters
         return name in parameters or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     except ValueError:
         return False

@@ -14,6 +14,7 @@ from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import TYPE_CHECKING, Any, NoReturn, Unpack, overload
 
 from zmesh._base import pickling
+from zmesh._base.functions import signature_of
 from zmesh.exceptions import ConfigError
 from zmesh.serve.batching import batch_size_of
 from zmesh.serve.config import ONGOING, DeploymentOptions, parse
@@ -232,7 +233,7 @@ def is_asgi(target: Any) -> bool:
     if inspect.isclass(target):
         return False
     try:
-        parameters = inspect.signature(target).parameters.values()
+        parameters = signature_of(target).parameters.values()
     except TypeError, ValueError:
         return False
     required = [

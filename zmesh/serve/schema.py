@@ -3,11 +3,13 @@
 import importlib
 import inspect
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any
 
+from zmesh._base.functions import signature_of
 from zmesh.exceptions import ConfigError
 from zmesh.serve._importer import Importer
 from zmesh.serve._routing.app_table import AppTable
@@ -278,14 +280,14 @@ def _is_builder(value: Any) -> bool:
     """Return whether a function builds an application, rather than handling requests."""
     if not inspect.isfunction(value) or inspect.iscoroutinefunction(value):
         return False
-    parameters = list(inspect.signature(value).parameters.values())
+    parameters = list(signature_of(value).parameters.values())
     name = parameters[0].name if parameters else "args"
     return "arg" in name or "config" in name or parameters[0].annotation is dict or _argument_model(value) is not None
 
 
 def _builder_arguments(import_path: str, value: Any, args: Mapping[str, Any]) -> list[Any]:
     """Return the arguments of a builder function: none, a dict, or the pydantic model in its annotation."""
-    if not inspect.signature(value).parameters:
+    if not signature_of(value).parameters:
         if args:
             raise ConfigError(f"{import_path} takes no arguments; give it a parameter for their dict")
         return []
@@ -300,6 +302,6 @@ def _builder_arguments(import_path: str, value: Any, args: Mapping[str, Any]) ->
 
 def _argument_model(value: Any) -> Any:
     """Return the pydantic model that annotates a function's first parameter, or None."""
-    hints = typing.get_type_hints(value)
-    first = next(iter(inspect.signature(value).parameters), "")
+    hints = typing.get_type_hints(value, format=Format.FORWARDREF)
+    first = next(iter(signature_of(value).parameters), "")
     return hints[first] if hasattr(hints.get(first), "model_validate") else None

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._base.functions import signature_of
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
@@ -268,7 +269,7 @@ def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
         raise TypeError(f"train_loop_per_worker must be a function; got {function!r}")
     if config is not None and not isinstance(config, Mapping):
         raise ConfigError(f"train_loop_config must be a dict; got {config!r}")
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     required = [
         parameter.name

@@ -1,12 +1,12 @@
 """Trainables: the functions and classes that are tuned, with their shared parameters and resource requests."""
 
-import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zmesh._api import functions as api
+from zmesh._base.functions import signature_of
 from zmesh._base.ray_variants import has_ray_variant
 from zmesh._runs.settings import RunConfig
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -103,7 +103,7 @@ def check_call(prepared: TrainableSpec) -> None:
     function, parameters = prepared.function, prepared.parameters
     is_class = isinstance(function, type) and issubclass(function, Trainable)
     try:
-        signature = inspect.signature(function.setup if is_class else function)  # type: ignore[attr-defined]
+        signature = signature_of(function.setup if is_class else function)  # type: ignore[attr-defined]
     except ValueError:  # some built-in functions have no signature
         return
     try:

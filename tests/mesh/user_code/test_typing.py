@@ -158,3 +158,50 @@ def test_memo_keys_depend_on_the_values_of_aliases_and_bounds(run, tmp_path):
     for mode, bound in [("a", "int"), ("b", "int"), ("b", "str"), ("a", "int")]:
         run(script.format(mode=mode, bound=bound))
     assert (tmp_path / "calls").read_text() == "xxx"
+
+
+@pytest.mark.slow
+def test_the_libraries_accept_names_that_only_type_checkers_import(run):
+    pytest.importorskip("pandas")
+    pytest.importorskip("polars")
+    run("""
+        import os
+        from zmesh import data, serve, train, tune
+
+        def objective(config: Config) -> Result:
+            return {"score": config["x"]}
+
+        def loop(config: Config) -> None:
+            train.report({"score": 2})
+
+        def double(row: Row) -> Row:
+            return {"id": 2 * row["id"]}
+
+        @serve.deployment
+        class Model:
+            def __init__(self, factor: Factor):
+                self.factor = factor
+            def scale(self, value: Value) -> Value:
+                return self.factor * value
+
+        @zmesh.remote
+        class Actor:
+            def __init__(self, value: Value = 5):
+                self.value = value
+            def read(self, *, unit: Unit = 1) -> Value:
+                return self.value * unit
+
+        def draw(config: Config) -> int:
+            return 1
+
+        zmesh.init("local", num_cpus=2)
+        tuner = tune.Tuner(
+            objective, param_space={"x": tune.sample_from(draw)}, run_config=tune.RunConfig(storage_path=os.getcwd())
+        )
+        assert tuner.fit()[0].metrics["score"] == 1
+        trainer = train.DataParallelTrainer(loop, run_config=train.RunConfig(storage_path=os.getcwd()))
+        assert trainer.fit().metrics["score"] == 2
+        assert data.range(3).map(double).sum("id") == 6
+        assert serve.run(Model.bind(2), route_prefix=None).scale.remote(2).result() == 4
+        assert zmesh.get(Actor.remote().read.remote(unit=1)) == 5
+    """)

@@ -17,10 +17,10 @@ from zmesh._base.functions import closure_of
 from zmesh._base.pickling import CachedFunction, Call
 from zmesh._parallel.forked.digests import digest_of, is_ufunc
 from zmesh._parallel.forked.pickling import Pickler, Shared, attributes_of
-from zmesh._parallel.forked.sharing import Parts
 from zmesh._runtime.values import views
 from zmesh._runtime.values.code_names import assigned_names, global_names
 from zmesh._runtime.values.shared_arrays import SharedRanges
+from zmesh._runtime.values.sharing import Parts
 from zmesh._runtime.values.snapshots import CHEAP_S, budget_allows, changed_in_place, is_constant
 from zmesh.exceptions import SerializationError
 
@@ -184,7 +184,7 @@ class _Variable:
             pickler = _PartsPickler(self._shared, [self.value])
             with contextlib.suppress(Exception):  # workers keep a value that cannot be sent
                 pickler.dumps(self.value)
-            self._parts = Parts(self._shared, self.value, pickler.pickled)
+            self._parts = Parts(self.value, pickler.pickled, lambda cls: id(cls) in self._shared.numbers)
         return self._parts
 
     def _may_compare(self) -> bool:

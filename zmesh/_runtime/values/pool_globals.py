@@ -12,7 +12,9 @@ import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values import classes, definitions, main_module
+from zmesh._runtime.values.sharing import Parts
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
 from zmesh._runtime.values.state import CLASSES
 from zmesh._runtime.values.versions import Hasher
@@ -91,23 +93,20 @@ def replacing_together() -> Iterator[None]:
         loaded = [one for one in _worker.loaded.values() if not is_constant(one.value)]
     finally:
         _worker.loaded = None
-    dropped = [one for one in loaded if one.is_dropped]
-    if not dropped or len(dropped) == len(loaded):
+    if len({one.is_dropped for one in loaded}) < 2:
         return
-    replaced = _mutable_parts([one.value for one in loaded if not one.is_dropped])
-    others = [(one, _mutable_parts(one.value)) for one in dropped]
-    while sharing := [(one, parts) for one, parts in others if not parts.keys().isdisjoint(replaced)]:
-        others = [(one, parts) for one, parts in others if parts.keys().isdisjoint(replaced)]
-        for one, parts in sharing:
-            one.namespace[one.name] = one.value
-            replaced |= parts
+    replaced = [_parts_of(one.value) for one in loaded if not one.is_dropped]
+    dropped = {_parts_of(one.value): one for one in loaded if one.is_dropped}
+    for parts in replaced:
+        for other in list(filter(parts.overlap, dropped)):
+            namespace, name, value, _ = dropped.pop(other)
+            namespace[name] = value
+            replaced.append(other)
 
 
-def _mutable_parts(value: Any) -> dict[int, Any]:
-    parts = (part for _, part in Hasher().objects_in(value).values())
-    return {
-        id(part): part for part in parts if type(part).__hash__ in (None, object.__hash__) and not is_constant(part)
-    }
+def _parts_of(value: Any) -> Parts:
+    pickled = [part for _, part in Hasher().objects_in(value).values()]
+    return Parts(value, pickled, lambda cls: classes.is_received(cls) or is_user_module(cls.__module__))
 
 
 def start() -> None:

@@ -7,6 +7,7 @@ import sys
 import types
 from typing import Any
 
+from zmesh._base.functions import signature_of
 from zmesh.serve._nested_apps import is_router, nested_apps
 from zmesh.serve.deployment import is_asgi
 from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError, RayServeException
@@ -132,7 +133,7 @@ def _needs_instance(endpoint: Any, owners: tuple[str, ...], cls: type) -> bool:
         return False
     scope, _, name = endpoint.__qualname__.rpartition(".")
     if scope.endswith("<locals>"):  # defined inside a method
-        return next(iter(inspect.signature(endpoint).parameters), None) == "self"
+        return next(iter(signature_of(endpoint).parameters), None) == "self"
     return not isinstance(inspect.getattr_static(cls, name, None), staticmethod)
 
 
@@ -141,6 +142,6 @@ def _is_foreign_method(endpoint: Any, owners: tuple[str, ...]) -> bool:
         return False
     scope = endpoint.__qualname__.rpartition(".")[0]
     in_class = bool(scope) and not scope.endswith("<locals>")
-    first = next(iter(inspect.signature(endpoint).parameters.values()), None)
+    first = next(iter(signature_of(endpoint).parameters.values()), None)
     # Libraries for class-based views give `self` a default, from which FastAPI creates the instance. Keep those routes.
     return in_class and first is not None and first.name == "self" and first.default is first.empty

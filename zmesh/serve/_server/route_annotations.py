@@ -6,12 +6,11 @@ missing in a replica if it is local to a factory function, or if its value could
 """
 
 import contextlib
-import inspect
 import sys
-from annotationlib import Format
 from collections.abc import Iterator
 from typing import Any, ForwardRef
 
+from zmesh._base.functions import signature_of
 from zmesh.exceptions import ConfigError
 from zmesh.serve._nested_apps import is_router, nested_apps
 
@@ -61,7 +60,7 @@ def _check(dependant: Any) -> None:
         if not isinstance(annotation, ForwardRef):
             continue
         # A default such as `Query()` already says what the parameter is, so its annotation declares no dependency.
-        if not isinstance(_signature(dependant.call).parameters[field.name].default, FieldInfo):
+        if not isinstance(signature_of(dependant.call).parameters[field.name].default, FieldInfo):
             function = getattr(dependant.call, "__qualname__", type(dependant.call).__qualname__)
             raise ConfigError(
                 f"FastAPI cannot evaluate the annotation of the parameter {field.name!r} of {function}, and would skip "
@@ -71,7 +70,3 @@ def _check(dependant: Any) -> None:
             )
     for dependency in dependant.dependencies:
         _check(dependency)
-
-
-def _signature(function: Any) -> inspect.Signature:
-    return inspect.signature(function, annotation_format=Format.FORWARDREF)  # evaluating them may raise NameError

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
+from zmesh._base.functions import signature_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
 from zmesh.serve._routing import event_loop
@@ -145,7 +146,7 @@ def _is_async(function: Any) -> bool:
 
 def _takes_an_argument(function: Any) -> bool:
     try:
-        return bool(inspect.signature(function).parameters)
+        return bool(signature_of(function).parameters)
     except TypeError, ValueError:
         return True
 

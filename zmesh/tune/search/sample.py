@@ -7,10 +7,10 @@ format, so a sampler is derived from them on demand instead of being another att
 import random
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from inspect import signature
 from math import exp, inf, isclose, log
 from typing import Any
 
+from zmesh._base.functions import signature_of
 from zmesh.exceptions import ConfigError
 from zmesh.tune.search._samplers import LogUniform as LogUniform
 from zmesh.tune.search._samplers import NormalSampler as NormalSampler
@@ -270,7 +270,7 @@ class Function(Domain):
             raise ConfigError(f"sample_from() requires a function of the config; got {function!r}")
         self.function = function
         with suppress(ValueError):  # some functions that are written in C have no signature
-            if not signature(function).parameters:
+            if not signature_of(function).parameters:
                 self.function = lambda _: function()
 
     @property

@@ -1,9 +1,9 @@
 """Finds the mutable objects that variables have in common. Sending only one of the variables would split them."""
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
-from zmesh._parallel.forked.pickling import Shared
 from zmesh._runtime.values.shared_arrays import is_array_class
 from zmesh._runtime.values.snapshots import is_constant
 
@@ -16,12 +16,13 @@ class Parts:
 
     Args:
         pickled: All objects in that pickle.
+        is_own: Returns whether a class is the program's.
     """
 
-    def __init__(self, shared: Shared, value: Any, pickled: list[Any]) -> None:
+    def __init__(self, value: Any, pickled: list[Any], is_own: Callable[[type[Any]], bool]) -> None:
         samples = {type(part): part for part in pickled}
         kinds = {cls for cls, part in samples.items() if cls not in (tuple, frozenset) and not is_constant(part)}
-        plain = {cls for cls in kinds if issubclass(cls, _CONTAINERS) or id(cls) in shared.numbers}
+        plain = {cls for cls in kinds if issubclass(cls, _CONTAINERS) or is_own(cls)}
         mutable = plain | {cls for cls in kinds if cls.__hash__ in _MUTABLE_HASHES or is_array_class(cls)}
         self._value = id(value)
         self._all = {id(part): part for part in pickled if type(part) in mutable}
