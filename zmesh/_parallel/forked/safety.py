@@ -44,7 +44,7 @@ def may_fork() -> bool:
     if not all(thread is current or thread.name.startswith(_HARMLESS_THREADS) for thread in threading.enumerate()):
         return False
     mapped = {name for _, _, name, _ in _system.shared_mappings()}
-    return all(path in mapped or _can_be_shared(fd, path) for fd, path in own_descriptors().items())
+    return all(_can_be_shared(fd, path, mapped) for fd, path in own_descriptors().items())
 
 
 def has_threads() -> bool:
@@ -75,10 +75,10 @@ def access_mode(fd: int) -> int | None:
     return None
 
 
-def _can_be_shared(fd: int, path: str) -> bool:
+def _can_be_shared(fd: int, path: str, mapped: set[str]) -> bool:
     """Databases, connections, pipes to subprocesses and GPUs cannot."""
     if (mode := access_mode(fd)) is not None:
-        return mode != os.O_RDWR
+        return mode != os.O_RDWR or path in mapped
     if path.startswith(("pipe:", "socket:")):
         with contextlib.suppress(OSError):
             return os.get_inheritable(fd)  # then it is from the program's parent, since Python's own are not
