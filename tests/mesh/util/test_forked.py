@@ -463,6 +463,23 @@ def test_a_change_is_found_in_a_table_with_shared_cyclic_or_other_parts(run, ite
     """)
 
 
+def test_looking_for_shared_memory_reads_no_attribute_of_a_variable(run):
+    run("""
+        class Settings(dict):
+            def __getattr__(self, name):
+                if name.startswith("__"):
+                    raise AttributeError(name)
+                return self.setdefault(name, 0)
+        settings = Settings()
+        def read():
+            return dict(settings)
+        with Pool(1) as pool:
+            for step in range(3):
+                settings["step"] = step
+                assert pool.apply(read) == {"step": step}
+    """)
+
+
 def test_functions_with_any_constant_are_compared(run):
     run("""
         with Pool(1) as pool:

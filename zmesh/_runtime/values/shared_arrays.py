@@ -7,12 +7,13 @@ from typing import Any, NoReturn
 from zmesh import _system
 from zmesh.exceptions import SerializationError
 
+_OF_CTYPES = "_b_needsfree_"  # a documented attribute of all its objects
 _STANDARD_MODULES = tuple(f"multiprocessing.{name}" for name in ("sharedctypes", "synchronize", "queues"))
 
 
 def is_array_class(cls: type[Any]) -> bool:
     """Return whether the instances of a class may be in such memory."""
-    return hasattr(cls, "__dlpack__") or hasattr(cls, "from_address")  # the latter are those of ctypes
+    return hasattr(cls, "__dlpack__") or hasattr(cls, _OF_CTYPES)
 
 
 class SharedRanges:
@@ -42,7 +43,7 @@ def _place_of(value: Any) -> tuple[Any, ...] | None:
         is_plain = value.is_cpu and value.layout == modules["torch"].strided and not value.is_nested
         if is_plain and (value.is_shared() or not value.untyped_storage().resizable()):
             return value.data_ptr(), tuple(value.shape), value.stride(), str(value.dtype)
-    elif hasattr(value, "_b_needsfree_") and not issubclass(cls, type):
+    elif hasattr(cls, _OF_CTYPES):
         return modules["ctypes"].addressof(value), cls.__name__
     return None
 
