@@ -46,6 +46,7 @@ MODULES = {
     "code-classes": ("zmesh._runtime.values.classes",),
     "code-reducers": ("zmesh._runtime.values.reducers",),
     "code-registrations": ("zmesh._runtime.values.registrations",),
+    "code-hints": ("zmesh._runtime.values.type_hints",),
     "code-edits": ("zmesh._runtime.values.change_detection",),
     "code-main": ("zmesh._runtime.values.main_module",),
     "code-modules": ("zmesh._runtime.values.modules",),
