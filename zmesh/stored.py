@@ -46,7 +46,7 @@ MODULES = {
     "code-classes": ("zmesh._runtime.values.classes",),
     "code-reducers": ("zmesh._runtime.values.reducers",),
     "code-registrations": ("zmesh._runtime.values.registrations",),
-    "code-hints": ("zmesh._runtime.values.type_hints",),
+    "code-hints": ("zmesh._base.type_hints",),
     "code-edits": ("zmesh._runtime.values.change_detection",),
     "code-main": ("zmesh._runtime.values.main_module",),
     "code-modules": ("zmesh._runtime.values.modules",),
@@ -95,9 +95,9 @@ def dumps(value: Any, buffer_callback: Any = None) -> bytes:
 
 def cloud_dumps(value: Any) -> bytes:
     """Pickle a value as `cloudpickle.dumps` does, with stable names, after `HEADER`."""
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
-    return _dumps(cloudpickle.Pickler, value, None)
+    return _dumps(CloudPickler, value, None)
 
 
 def dump_cell(value: Any) -> bytes:
@@ -105,10 +105,10 @@ def dump_cell(value: Any) -> bytes:
     cell = pickling.cloud_dumps(value)
     if b"CodeType" not in cell:
         return cell
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
     with io.BytesIO() as file:
-        _with_stable_names(cloudpickle.Pickler)(file, 5).dump(value)
+        _with_stable_names(CloudPickler)(file, 5).dump(value)
         return file.getvalue()
 
 

@@ -8,7 +8,6 @@ Source: https://docs.python.org/3/library/pickle.html#dispatch-tables
 import copyreg
 import functools
 import io
-from collections import ChainMap
 from collections.abc import Callable
 from typing import Any
 
@@ -38,12 +37,11 @@ def cloud_dumps(value: Any) -> bytes:
 
 @functools.cache
 def _cloud_pickler(has_reducers: bool) -> Any:
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
     if not has_reducers:  # each map in the chain slows down every object
-        return cloudpickle.Pickler
-    table = ChainMap(REDUCERS, *cloudpickle.Pickler.dispatch_table.maps)
-    return type("Pickler", (cloudpickle.Pickler,), {"dispatch_table": table})
+        return CloudPickler
+    return type("Pickler", (CloudPickler,), {"dispatch_table": CloudPickler.dispatch_table.new_child(REDUCERS)})
 
 
 CachedFunction = type(functools.cache(len))  # which has no public name

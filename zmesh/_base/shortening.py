@@ -38,10 +38,10 @@ def shortener(wrap_error: Callable[[BaseException, int], Any]) -> Callable[[Any,
 
 
 def _fits(value: Any, size: int) -> bool:
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
     try:
-        cloudpickle.dump(value, LimitedFile(size), pickle.HIGHEST_PROTOCOL)
+        CloudPickler(LimitedFile(size), pickle.HIGHEST_PROTOCOL).dump(value)
     except Exception:
         return False
     return True

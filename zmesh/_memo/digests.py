@@ -22,7 +22,7 @@ from typing import Any, TypeAliasType
 import numpy as np
 from joblib.hashing import NumpyHasher
 
-from zmesh._base import pickling
+from zmesh._base import pickling, type_hints
 from zmesh._base.bounded import BoundedDict
 from zmesh._base.functions import closure_of, is_singledispatch
 from zmesh._base.generators import is_global_generator
@@ -35,7 +35,7 @@ from zmesh._moved import hashed_path
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import sentinels, serialization, type_hints
+from zmesh._runtime.values import sentinels, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 

@@ -46,11 +46,11 @@ def has_proxy(value: Any) -> bool:
     """Return whether a value refers to the proxy of a manager that listens on a file or on loopback."""
     from multiprocessing.managers import Token
 
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
     found = []
 
-    class Finder(cloudpickle.Pickler):  # type: ignore[misc]
+    class Finder(CloudPickler):
         def persistent_id(self, part: Any) -> int | None:
             if type(part) is Token and (not isinstance(part.address, tuple) or is_loopback(part.address[0])):
                 found.append(part)

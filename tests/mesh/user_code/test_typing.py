@@ -143,6 +143,24 @@ def test_a_call_has_the_result_of_the_direct_call(run, way):
     run(f"{DEFINITIONS}WAY = {way!r}{CHECK}")
 
 
+@pytest.mark.parametrize("dumps", ["pickling.cloud_dumps", "stored.cloud_dumps", "stored.dump_cell"])
+def test_the_pickles_of_libraries_accept_the_same_names(run, dumps):
+    run(f"""
+        import dataclasses, pickle
+        from zmesh import stored
+        from zmesh._base import pickling
+        type Number = int | float
+        @dataclasses.dataclass
+        class Sink[T, **P]:
+            table: Table
+            def write(self, rows: Number, *args: P.args, context: Context = None) -> T:
+                return self.table + rows
+        def scale(value: Missing | Number): return 2 * value
+        sink, function = pickle.loads({dumps}((Sink(1), scale)))
+        assert (sink.write(2), function(2)) == (3, 4)
+    """)
+
+
 def test_memo_keys_depend_on_the_values_of_aliases_and_bounds(run, tmp_path):
     script = """
     from typing import Literal, get_args

@@ -218,9 +218,9 @@ class Pickler(pickle.Pickler):
 
 
 def _cloudpickle_reduce(definition: Any) -> Any:
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
-    return cloudpickle.Pickler(io.BytesIO(), 5).reducer_override(definition)
+    return CloudPickler(io.BytesIO(), 5).reducer_override(definition)
 
 
 def _submodules_of(function: types.FunctionType) -> list[str]:

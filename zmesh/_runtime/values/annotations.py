@@ -4,7 +4,6 @@ An annotation is a string if it is quoted, or under `from __future__ import anno
 bytecode, so code_names.py does not find them.
 """
 
-import annotationlib
 import ast
 import copy
 import dataclasses
@@ -15,29 +14,13 @@ import typing
 from collections.abc import Iterator
 from typing import Any
 
+from zmesh._base.cloud_pickler import annotations_of
 from zmesh._base.functions import code_objects
-
-
-def of_function(function: types.FunctionType) -> dict[str, Any]:
-    """Return a function's annotations, with forward references or text for those that cannot be evaluated."""
-    try:
-        return annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
-    except Exception:
-        return annotationlib.get_annotations(function, format=annotationlib.Format.STRING)
-
-
-def evaluated_copy(function: types.FunctionType) -> types.FunctionType:
-    """Return a copy of a function whose `__annotations__` can be read without an error."""
-    twin = types.FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
-    for name in ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__dict__"):
-        setattr(twin, name, getattr(function, name))
-    twin.__annotations__ = of_function(function)
-    return twin
 
 
 def names_in(function: types.FunctionType) -> list[str]:
     """Return the names in the string annotations of a function, and of the functions that its body defines."""
-    own = of_function(function).values()
+    own = annotations_of(function).values()
     return [name for annotation in (*own, *_nested_annotations(function.__code__)) for name in _names_of(annotation)]
 
 

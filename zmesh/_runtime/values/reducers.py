@@ -80,11 +80,9 @@ def _path_reducer() -> DispatchTable:
 
 @functools.cache
 def _own_reducers() -> DispatchTable:
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
-    from zmesh._runtime.values import type_hints
-
-    inherited = cloudpickle.Pickler.dispatch_table
+    inherited = CloudPickler.dispatch_table
 
     def reduce_code(code: types.CodeType) -> Any:
         """Reduce a code object, keeping its file name.
@@ -95,7 +93,6 @@ def _own_reducers() -> DispatchTable:
         return (create, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
 
     return {cls: reducer for cls, reducer in inherited.items() if copyreg.dispatch_table.get(cls) is not reducer} | {
-        **type_hints.reducers(),
         types.CodeType: reduce_code,
         functools.partialmethod: lambda method: (functools.partialmethod, (method.func,), vars(method)),
         contextlib._GeneratorContextManager: _reduce_context_manager,

@@ -8,8 +8,8 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
-from zmesh import cloudpickle
 from zmesh._api import internal
+from zmesh._base import pickling
 from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data.aggregate import Aggregate
 from zmesh.data.dataset import Dataset
@@ -110,7 +110,7 @@ def value_counts(ds: Dataset, columns: list[str], *, split_lists: bool = False) 
     # The counts are pickled, because Arrow could convert the values, and the transformation must find them unchanged.
     def count(df: pd.DataFrame) -> dict[str, list[bytes]]:
         counts = {name: _count(df[name], split_lists) for name in columns}
-        return {"counts": [cloudpickle.dumps(counts)]}
+        return {"counts": [pickling.cloud_dumps(counts)]}
 
     totals: dict[str, Counter[Any]] = {name: Counter() for name in columns}
     for row in ds.select_columns(columns).map_batches(count, batch_format="pandas").iter_rows():

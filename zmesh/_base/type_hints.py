@@ -11,12 +11,17 @@ import os
 import sys
 import types
 from annotationlib import Format, ForwardRef, call_evaluate_function
+from collections.abc import Callable
 from typing import Any, ParamSpec, ParamSpecArgs, ParamSpecKwargs, TypeAliasType, TypeVar, TypeVarTuple
 
-from cloudpickle.cloudpickle import _get_or_create_tracker_id, _lookup_class_or_track, _typevar_reduce
+from cloudpickle.cloudpickle import (
+    _get_or_create_tracker_id,
+    _is_registered_pickle_by_value,
+    _lookup_class_or_track,
+    _should_pickle_by_reference,
+    _typevar_reduce,
+)
 
-from zmesh._base.pickling import DispatchTable
-from zmesh._runtime.values import importability
 
 VARIABLES = TypeVar, ParamSpec, TypeVarTuple
 _STARS = {TypeVar: "", TypeVarTuple: "*", ParamSpec: "**"}
@@ -28,7 +33,7 @@ _aliases: dict[str, TypeAliasType] = {}
 _identities: dict[TypeAliasType, str] = {}
 
 
-def reducers() -> DispatchTable:
+def reducers() -> dict[type[Any], Callable[[Any], Any]]:
     """Return the entries for a dispatch table."""
     return {
         **dict.fromkeys(VARIABLES, _reduce_variable),
@@ -46,7 +51,7 @@ def is_global(hint: Any) -> bool:
 
 def _is_importable(hint: Any) -> bool:
     module = hint.__module__
-    return module != "__main__" and is_global(hint) and not importability.is_by_value(sys.modules[module])
+    return module != "__main__" and is_global(hint) and not _is_registered_pickle_by_value(sys.modules[module])
 
 
 def part_of(hint: Any, name: str) -> Any:
@@ -94,7 +99,7 @@ def _may_lead_back(variable: Any) -> bool:
     if not _is_lazy(variable):
         return False
     limits = part_of(variable, "constraints") or [part_of(variable, "bound")]
-    return not all(isinstance(limit, type) and importability.is_by_name(limit) for limit in limits)
+    return not all(isinstance(limit, type) and _should_pickle_by_reference(limit) for limit in limits)
 
 
 def _reduce_alias(alias: TypeAliasType) -> Any:
