@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from zmesh._base.user_modules import is_zmesh_module
 from zmesh._parallel import members
+from zmesh._runtime.values import shared_arrays
 from zmesh._runtime.values.snapshots import is_constant
 
 CODES_MAX = 32  # maximum number of functions whose code an executor caches
@@ -161,8 +162,15 @@ class Restorer:
         self._rest, self._series = rest, None
         self._constant = None if isinstance(rest, Pickled) else rest
 
-    def restore(self, args: tuple[Any, ...]) -> Callable[..., Any]:
-        """Return the callable for a call with these arguments."""
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Run one call."""
+        function = self._restore(args)
+        result = function(*args, **kwargs)
+        if shared_arrays.COPIES.checksums:
+            shared_arrays.check_tensors()
+        return result
+
+    def _restore(self, args: tuple[Any, ...]) -> Callable[..., Any]:
         function = self._constant
         if self._series is not None and self._series[0] == args[0]:
             return self._series[1]

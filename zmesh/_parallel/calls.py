@@ -12,6 +12,7 @@ from zmesh._core.pools.dispatch import Dispatcher
 from zmesh._parallel.callables import Captured
 from zmesh._parallel.chunks import AnyFuture
 from zmesh._parallel.refusals import Refusals
+from zmesh._runtime.values import shared_arrays
 
 worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
 
@@ -22,6 +23,7 @@ def become_worker(number: int, parent_pid: int) -> None:
     """Make `multiprocessing` describe this process as a pool's worker. The parent's sentinel never becomes ready."""
     process.current_process().name = f"PoolWorker-{number}"
     process.current_process()._identity = (number,)  # scripts choose a GPU or a seed by it
+    shared_arrays.watch_tensors()
     sentinel_pipes.extend(pipe := os.pipe())
     vars(process)["_parent_process"] = vars(process)["_ParentProcess"]("MainProcess", parent_pid, pipe[0])
 

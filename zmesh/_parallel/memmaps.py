@@ -8,7 +8,6 @@ Such a copy is read-only, because writes to it would be lost.
 
 import contextlib
 import functools
-import mmap
 import os
 import socket
 import sys
@@ -34,9 +33,6 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
-
-
-_copied_paths: set[str] = set()  # in a worker: the files of which it has got read-only copies
 
 
 class ByReference:
@@ -86,12 +82,8 @@ def writable_map_of(value: Any) -> Any:
     numpy = sys.modules.get("numpy")
     if numpy is None or type(value) not in (numpy.ndarray, numpy.memmap) or not value.flags.writeable or not value.size:
         return None
-    while value is not None:
-        base = getattr(value, "base", None)
-        if isinstance(value, numpy.memmap) and isinstance(base, mmap.mmap):
-            return value if value.mode in ("r+", "w+") else None
-        value = base
-    return None
+    root = shared_arrays.memmap_of(value)
+    return root if root is not None and root.mode in ("r+", "w+") else None
 
 
 def _identity(value: Any) -> Any:
@@ -126,21 +118,12 @@ def map_or_copy(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
     """Return an array that maps the file if this host shares it, and otherwise a read-only copy."""
     if mapping and _file_identity(path) == mapping[1]:
         return _map_again(*mapping)
-    values.flags.writeable = False
-    _copied_paths.add(path)
-    return values
-
-
-def check_write(error: ValueError) -> None:
-    """Raise a SerializationError if a call may have failed because it wrote to a read-only copy."""
-    if shared_arrays.copied_types and "read-only" in str(error):
-        raise shared_arrays.refusal(f"{error}: this worker has a copy of an array that") from error
-    if _copied_paths and "read-only" in str(error):
-        raise SerializationError(
-            f"{error}. The host {socket.gethostname()} cannot share the numpy.memmap of "
-            f"{', '.join(sorted(_copied_paths))}, so it has a read-only copy. Add the directory to ZMESH_SHARE, or "
-            "return the results from the calls. If the array is only scratch space, open it with mode='c'"
-        ) from error
+    return shared_arrays.read_only(
+        values,
+        f"The host {socket.gethostname()} cannot share the numpy.memmap of {path}, so it has a read-only copy. Add the "
+        "directory to ZMESH_SHARE, or return the results from the calls. If the array is only scratch space, open it "
+        "with mode='c'",
+    )
 
 
 @functools.cache

@@ -65,6 +65,12 @@ def test_a_short_call_returns_without_polling_and_fails_without_waiting(monkeypa
         joblib.Parallel()(call(time.sleep, seconds) for seconds in (3600, -1))
 
 
+@pytest.mark.usefixtures("here")
+def test_a_long_call_is_polled(monkeypatch):
+    monkeypatch.setattr("zmesh.util.joblib.SHORT_CALL_S", 0.01)
+    assert joblib.Parallel()(call(time.sleep, 0.3) for _ in range(3)) == [None] * 3
+
+
 def test_joblib_backend_can_be_registered_under_the_name_ray() -> None:
     from zmesh.util.joblib import register_ray
 

@@ -1422,6 +1422,37 @@ def test_the_methods_of_a_class_may_refer_to_its_instances(run):
     """)
 
 
+def test_a_set_of_instances_is_never_rebuilt_with_another_hash(run):
+    run("""
+        class Registered:
+            def __init__(self, x):
+                self.x = x
+            def __setattr__(self, name, value):
+                vars(self)[name] = value
+                everything.add(self)
+            def __eq__(self, other):
+                return self.x == other.x
+            def __hash__(self):
+                return hash(self.x)
+
+        class Circular:
+            def __eq__(self, other):
+                return True
+            def __hash__(self):
+                return int(seen is None)
+
+        everything, seen = set(), None
+        Registered(1), Registered(2)
+        assert zmesh.get(zmesh.remote(lambda: Registered(2) and len(everything)).remote()) == 2
+        seen = set()
+        seen.add(Circular())
+        try:
+            assert zmesh.get(zmesh.remote(lambda: Circular() in seen).remote())
+        except zmesh.exceptions.SerializationError as error:
+            assert "move the class into a module" in str(error)
+    """)
+
+
 def test_a_pools_globals_keep_what_they_share_and_can_be_deleted(run):
     run("""
         class Node:

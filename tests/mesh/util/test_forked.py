@@ -490,13 +490,14 @@ def test_functions_with_any_constant_are_compared(run):
     """)
 
 
-def test_arrays_that_have_changed_together_stay_views_of_each_other(run):
-    run("""
+@pytest.mark.parametrize(("inner", "index"), [("grid[1:-1]", "[0]"), ("dict(views=[grid[1:]])", "['views'][0][0]")])
+def test_arrays_that_have_changed_together_stay_views_of_each_other(run, inner, index):
+    run(f"""
         import numpy
         grid = numpy.zeros(100_000)
-        inner = grid[1:-1]
+        inner = {inner}
         def add():
-            inner[0] += 1
+            inner{index} += 1
             return grid[1], grid[2]
         with Pool(1) as pool:
             for step in range(3):

@@ -4,8 +4,10 @@ import random
 import subprocess
 import sys
 
+import numpy
 import pytest
 
+from zmesh._runtime.values import views
 from zmesh._system import IS_LINUX
 
 HEADER = """
@@ -540,7 +542,8 @@ with Pool(1) as pool:
     for shared[0] in 1, 2: print(pool.apply(job))
 for start in Process(target=len, args=[shared]).start, lambda: Pool(1, len, [shared]):
     try: start()
-    except zmesh.exceptions.SerializationError as error: print("shared memory" in str(error))
+    except zmesh.exceptions.SerializationError as error:
+        print("shared memory" in str(error) and "put()" not in str(error))
 """
     assert run("zmesh", script) == ("1.0\n2.0\nTrue\nTrue\n", "")
 
@@ -562,6 +565,76 @@ def job(value): first{number}[...] = value; return second{number}.tolist()[:3], 
 with Pool(1) as pool: print(str(pool.map(job, [-0.0, 7], 1))[:2000])
 """
     assert run("zmesh", script) == run("fork", script)
+
+
+LAYERS = {
+    "a list": ("layers = [flat[:2], flat[2:]]", "layers[1]"),
+    "a dict of tuples": ("layers = {'w': (flat[1:].reshape(-1, 1),)}", "layers['w'][0]"),
+    "an instance": ("class Net: pass\nnet = Net(); net.weights = flat[::2]", "net.weights"),
+    "a class": ("class Net: weights = flat[3:]", "Net.weights"),
+    "a closure": ("get = (lambda view: lambda: view)(flat[1:])", "get()"),
+    "a global": ("weights = flat[2:]", "weights"),
+}
+
+
+@pytest.mark.parametrize("layers", LAYERS)
+def test_views_inside_other_values_stay_views(run, layers):
+    creation, view = LAYERS[layers]
+    code = f"import numpy\nflat = numpy.zeros(6)\n{creation}\ndef job(n): flat[:] += n; return {view}.sum()\n"
+    script = code + "flat += 1\nwith Pool(1) as pool: print(pool.map(job, [1, 2], 1))"
+    assert run("zmesh", script) == run("fork", script)
+
+
+def test_views_stay_views_in_initargs_and_modules_but_not_in_tables(run):
+    module = """
+import numpy
+flat = numpy.zeros(6); head = flat[:2]
+def resize(): global other, layers; other = numpy.ones(8); layers = [other[:4], other[4:]]
+def job(n): flat[:] += n; other[:] += n; return head.sum(), layers[1].sum()
+"""
+    script = """
+import numpy, pandas, tools
+tools.resize(); tools.flat[5] = 1
+given = numpy.zeros(4)
+table = pandas.DataFrame({"a": [1.0, 2.0]}); part = table[:1]
+def keep(*arrays): global whole, tail; whole, [tail] = arrays
+def job(n):
+    whole[:] += n; part.iloc[0, 0] = n
+    return tail.sum(), table.a.sum(), tools.job(n)
+with Pool(1, keep, (given, [given[1:]])) as pool: print(pool.map(job, [3, 4], 1))
+"""
+    assert run("zmesh", script, tools=module) == run("fork", script, tools=module)
+
+
+def test_only_arrays_that_may_overlap_are_sent_as_views(monkeypatch):
+    table = numpy.zeros((100, 100))
+    assert not views.spans_of([table[:, 0], table[:, 1], table[:50, 2], numpy.zeros(3)])
+    assert len(views.spans_of([table[:, 0], table[::7, 1], table[::3, 1]])) == 3
+    assert len({id(span) for span in views.spans_of([table, *table]).values()}) == 1
+
+    def undecided(*_, **__):
+        raise numpy.exceptions.TooHardError
+
+    monkeypatch.setattr(numpy, "shares_memory", undecided)
+    assert len(views.spans_of([table[:, 0], table[:, 1]])) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["zmesh", "alone"])
+def test_a_write_to_a_shared_tensor_in_an_argument_raises(run, mode):
+    script = """
+import torch
+model, table = torch.nn.Linear(2, 1).share_memory(), torch.ones(4, 1000).share_memory_()
+def train(model, _=None): model.weight.data += 1
+def fill(row): row[0] = 2
+def read(row): return (row.clone().add_(1) + row).sum().item()
+with Pool(1) as pool:
+    for job, items in (train, [model]), (functools.partial(train, model), [0]), (fill, list(table)):
+        try: pool.map(job, items)
+        except zmesh.exceptions.SerializationError as error: print("shared memory" in str(error))
+    print(pool.map(read, table[:2]), pool.map(fill, [torch.ones(2)]))
+"""
+    assert run(mode, script) == ("True\nTrue\nTrue\n[3000.0, 3000.0] [None]\n", "")
 
 
 SETTINGS = """

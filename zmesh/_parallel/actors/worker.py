@@ -14,10 +14,9 @@ from zmesh._api.internal import node_info
 from zmesh._base.own_work import own_work
 from zmesh._parallel.callables import Rest, Restorer
 from zmesh._parallel.calls import become_worker
-from zmesh._parallel.memmaps import check_write
 from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import by_value, main_module, pool_globals, serialization
+from zmesh._runtime.values import by_value, main_module, pool_globals, serialization, shared_arrays
 from zmesh.exceptions import ConfigError, StoreFullError
 
 
@@ -110,11 +109,11 @@ class Worker:
             if self._was_interrupted:
                 self._was_interrupted = False
                 raise KeyboardInterrupt
-            return self._restorer.restore(args)(*args, **kwargs)
+            return self._restorer.call(args, kwargs)
         except SystemExit as error:
             raise WorkerExit(error.code) from error
         except ValueError as error:
-            check_write(error)
+            shared_arrays.explain_write(error)
             raise
         finally:
             self._is_calling = False

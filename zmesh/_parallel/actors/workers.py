@@ -52,8 +52,11 @@ class ActorWorkers:
         local_proxies.check(settings.initializer, settings.initargs)
         self._destination = by_value.Pool()
         self._destination.has_script = settings.has_script
-        with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
-            initial = [] if settings.initializer is None else [api.put((settings.initializer, settings.initargs))]
+        initial = []
+        if settings.initializer is not None:
+            values = api.auto_init().values
+            with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
+                initial.append(values.put((settings.initializer, settings.initargs), what="(initializer, initargs)"))
         self.inheritance = Inheritance(self._destination, initial, settings)
         self._capturer = ActorCapturer(self._destination)
         self._placement = Placement(settings.options)

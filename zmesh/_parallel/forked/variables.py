@@ -5,6 +5,7 @@ a name. It is compared by a digest: first with its value in the template, and th
 """
 
 import contextlib
+import functools
 import gc
 import operator
 import sys
@@ -134,6 +135,7 @@ class _Variable:
         self.is_unverified = False
         self._free = FREE_COMPARISONS
         self._parts: Parts | None = None
+        self._arrays: list[Any] | None = None
         self._examine(namespace.get(slot[1], Absent))
 
     def _examine(self, value: Any) -> None:
@@ -179,6 +181,12 @@ class _Variable:
             return False
         return self._find_parts().overlap(other._find_parts())
 
+    def arrays(self) -> list[Any]:
+        """Return the arrays in the value that may overlap others."""
+        if self._arrays is None:
+            self._arrays = views.arrays_in([self.value])
+        return self._arrays
+
     def _find_parts(self) -> Parts:
         if self._parts is None:
             pickler = _PartsPickler(self._shared, [self.value])
@@ -194,12 +202,12 @@ class _Variable:
     def _compare(self, value: Any) -> bool:
         before, was_unverified, self.is_unverified = self.digest, self.is_unverified, False
         if value is not self.value:
-            self._parts = None
+            self._parts = self._arrays = None
         self._examine(value)
         if self.digest == before:
             return False
         self.version += 1
-        self._parts = None
+        self._parts = self._arrays = None
         if was_unverified:
             raise changed_in_place(self.slot[1] if isinstance(self.slot[1], str) else value.__qualname__)
         return True
@@ -323,7 +331,10 @@ class Variables:
         if not any(versions.values()):
             return Update(versions)
         memory = SharedRanges()
-        spans = views.spans_of(variable.value for variable in variables.values() if not memory.locate(variable.value))
+        spans: dict[int, Any] = {}
+        if any(variable.version and variable.arrays() for variable in variables.values()):
+            arrays = (array for variable in variables.values() for array in variable.arrays())
+            spans = views.spans_of(array for array in arrays if not memory.locate(array))
         for group in _groups_of(list(variables.values()), spans):
             own = {variable.slot: variable.version for variable in group}
             versions |= dict.fromkeys(own, frozenset(own.items()))
@@ -339,9 +350,12 @@ class Variables:
 def _groups_of(variables: list[_Variable], spans: dict[int, Any]) -> Iterator[list[_Variable]]:
     """Yield the variables that are replaced together, because they share memory or objects and one has changed."""
 
+    @functools.cache
+    def spans_in(variable: _Variable) -> set[int]:
+        return {id(spans[id(array)]) for array in variable.arrays() if id(array) in spans} if spans else set()
+
     def is_joined(first: _Variable, second: _Variable) -> bool:
-        span = spans.get(id(first.value))
-        return (span is not None and span is spans.get(id(second.value))) or first.shares_with(second)
+        return not spans_in(first).isdisjoint(spans_in(second)) or first.shares_with(second)
 
     rest = sorted(variables, key=operator.attrgetter("version"))
     while rest and rest[-1].version:

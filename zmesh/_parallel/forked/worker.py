@@ -135,7 +135,7 @@ class ForkedWorker:
             if self._load_error is not None:
                 raise self._load_error
             args, kwargs = self._shared.loads(data, buffers)
-            result = self._restorer.restore(args)(*args, **kwargs)
+            result = self._restorer.call(args, kwargs)
         except BaseException as error:
             return ERROR, self._pack_error(error), []
         try:

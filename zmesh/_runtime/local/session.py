@@ -217,9 +217,9 @@ class LocalValues(Values):
             self._failed = (None, None)
             raise error.with_traceback(trace) from error.__cause__
 
-    def put(self, value: Any, replicas: int = 1) -> ObjectRef[Any]:
+    def put(self, value: Any, replicas: int = 1, what: str = "value of put()") -> ObjectRef[Any]:
         """See Values.put. Makes no replicas, as there are no other hosts."""
-        return super().put(value)
+        return super().put(value, what=what)
 
 
 class LocalTasks(Tasks):

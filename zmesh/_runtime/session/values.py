@@ -92,7 +92,7 @@ class Values:
 
     # Serializing and storing values.
 
-    def put(self, value: Any, replicas: int = 1) -> ObjectRef[Any]:
+    def put(self, value: Any, replicas: int = 1, what: str = "value of put()") -> ObjectRef[Any]:
         """Store a value and return its ref.
 
         `replicas` is the number of hosts that should keep a copy. The call blocks until that many copies exist, or
@@ -111,7 +111,7 @@ class Values:
         if type(value) is MethodType and _is_method_of_class(value):
             value = Call(getattr, value.__self__, value.__name__)  # a copy of its function would miss class updates
         found: list[type[Any]] = []
-        status, packed, inside, _ = self.pack(value, "value of put()", inline=replicas == 1, found=found)
+        status, packed, inside, _ = self.pack(value, what, inline=replicas == 1, found=found)
         reactor, owned = self._reactor, False
         try:
             site = calls.call_site() if status == STORED else ""

@@ -89,8 +89,7 @@ def dumps(
     """
     arguments: tuple[Any, ...] = buffer_callback is not None, known, captured, reducer
     data, buffers, pickler = _dump(_Pickler, value, *arguments)
-    may_have_views = THREAD.is_inheriting and not THREAD.spans
-    if captured is not None and may_have_views and (spans := views.spans_of(captured.used.values())):
+    if len(pickler.arrays) > 1 and (spans := pickler.spans_in(value)):
         with THREAD.using(spans=spans):
             return dumps(value, buffer_callback, known, captured, reducer, found)
     if pickler.has_separate_globals and pickler.versioned:
@@ -189,9 +188,9 @@ def _with_cloudpickle(mixin: type) -> Any:
 
     cloudpickle is imported lazily, because the import is slow and few processes need it.
     """
-    import cloudpickle
+    from zmesh._base.cloud_pickler import CloudPickler
 
-    return type(mixin.__name__, (mixin, cloudpickle.Pickler), {})
+    return type(mixin.__name__, (mixin, CloudPickler), {})
 
 
 class _Pickler:
@@ -218,6 +217,7 @@ class _Pickler:
         self.has_separate_globals = False  # whether such a cached pickle was used before
         self._functions: set[types.FunctionType] = set()
         self._shared = shared_arrays.SharedRanges() if THREAD.is_inheriting else None
+        self.arrays: dict[int, Any] = {}  # the inherited NumPy arrays that were pickled as copies, by id()
         self._plain_classes: set[type[Any]] = set()  # whose instances need nothing special
         self.versioned: dict[type[Any], tuple[dict[str, Any], dict[str, Any]]] = {}  # attributes and enum members
         # Maps the id() of each globals dict to the object that replaces the dict in pickles for pool workers.
@@ -262,11 +262,27 @@ class _Pickler:
         return self._reduce_definition(value, name)
 
     def _reduce_inherited_array(self, value: Any, shared: shared_arrays.SharedRanges) -> Any:
-        if shared_arrays.is_memmap(value):
+        if shared_arrays.memmap_of(value) is not None:
             return NotImplemented
         if shared.locate(value) is not None:
             return self._reduce_shared(value)
-        return views.reduce_view(value, THREAD.spans[id(value)]) if id(value) in THREAD.spans else NotImplemented
+        if id(value) in THREAD.spans:
+            return self._reduce_view(value, THREAD.spans[id(value)])
+        if not THREAD.spans and type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
+            self.arrays[id(value)] = value
+        return NotImplemented
+
+    def _reduce_view(self, array: Any, span: Any) -> Any:
+        return views.reduce_view(array, span)
+
+    def spans_in(self, value: Any) -> dict[int, Any]:
+        """Return the spans of the overlapping arrays in a value that was just pickled."""
+        if not views.spans_of(self.arrays.values()):
+            return {}
+        roots = [value, *(attribute for cls in self.classes for attribute in vars(cls).values())]
+        for function in self._functions:
+            roots += function.__globals__, function.__closure__, function.__defaults__, function.__kwdefaults__
+        return views.spans_of(array for array in views.arrays_in(roots) if id(array) in self.arrays)
 
     def _reduce_shared(self, value: Any) -> Any:
         """Only a captured variable is sent again when it changes, and only NumPy's arrays can be read-only."""
@@ -321,14 +337,7 @@ class _Pickler:
         """Return cloudpickle's reduce tuple for a function or class."""
         if type(value) is CachedFunction:
             return _reduce_cached(value)
-        try:
-            return super().reducer_override(value)  # type: ignore[misc]
-        except Exception as error:  # cloudpickle evaluates annotations, whose names may exist only for type checkers
-            if type(value) is not types.FunctionType or is_from_handler(error):
-                raise
-        from zmesh._runtime.values import annotations
-
-        return super().reducer_override(annotations.evaluated_copy(value))  # type: ignore[misc]
+        return super().reducer_override(value)  # type: ignore[misc]
 
     def _reduce_to_capsule(self, value: Any, name: str) -> Any:
         """Return how to send the cached pickle of a definition, or None if this pickle cannot use one."""
@@ -433,8 +442,8 @@ class _Pickler:
             set_state = _set_versioned_class_state
         digests = self._versions_of(attributes) if self._pool is not None else None
         state: Any = attributes, recipe.members, digests, registered
-        if early := classes.needed_by_instances(attributes):
-            state = _after(Call(classes.prepare, cls, early), state)
+        if early := [Call(classes.prepare, cls, group) for group in classes.needed_by_instances(attributes)]:
+            state = _after(early, state)
         return classes.make_class, (recipe.create, recipe.arguments), state, None, None, set_state
 
     def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:

@@ -26,10 +26,7 @@ from zmesh.exceptions import SerializationError
 _ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
 _ENUM_TABLES = frozenset(("_member_names_", "_member_map_", "_member_type_", "_value2member_map_", "__new__"))
 _OWN_STORAGE = ("__dict__", "__weakref__", "_abc_impl")  # Python creates these with each class
-_INSTANCE_PROTOCOL = (
-    *("__new__", "__setstate__", "__setattr__", "__setitem__"),
-    *("__hash__", "__eq__", "__dataclass_fields__"),
-)
+_INSTANCE_PROTOCOL = ("__eq__", "__new__", "__setstate__", "__setattr__", "__setitem__", "__dataclass_fields__")
 
 hooks_lock = threading.RLock()  # held while the hooks of classes are replaced
 _by_identity: WeakValueDictionary[str, type[Any]] = WeakValueDictionary()
@@ -98,9 +95,16 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
     return Recipe(create_class, (metaclass, name, bases, namespace, identity, None), attributes, {})
 
 
-def needed_by_instances(attributes: dict[str, Any]) -> dict[str, Any]:
-    """Return the attributes without which an instance cannot be unpickled or hashed; see `prepare`."""
-    needed = [name for name in _INSTANCE_PROTOCOL if name in attributes]
+def needed_by_instances(attributes: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the attributes without which an instance cannot be unpickled or hashed, in groups; see `prepare`."""
+    guard = {"__hash__": refuse_hash} if attributes.get("__hash__") else {}
+    groups = guard, _with_used(attributes, ("__hash__",)), _with_used(attributes, _INSTANCE_PROTOCOL)
+    return [group for group in groups if group]
+
+
+def _with_used(attributes: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
+    """Return some attributes, and those that their code names."""
+    needed = [name for name in names if name in attributes]
     for name in needed:
         value = attributes[name]
         function = value.fget if isinstance(value, property) else getattr(value, "__func__", value)
@@ -261,6 +265,14 @@ def prepare(cls: type[Any], attributes: dict[str, Any]) -> None:
     if is_received(cls) and cls not in _sent_attributes:
         for name, value in attributes.items():
             _importable(type(cls)).__setattr__(cls, name, value)
+
+
+def refuse_hash(instance: Any) -> int:
+    """Stand for a `__hash__` that is being unpickled. With the default one, a set would not find its items later."""
+    raise SerializationError(
+        f"`__hash__` of {type(instance).__qualname__} uses a variable that has its instances as keys, "
+        "so it cannot be rebuilt in another process: move the class into a module that workers can import"
+    )
 
 
 def is_received(cls: Any) -> bool:

@@ -173,7 +173,7 @@ class Heir:
                 return
             text = f"a pool's worker cannot load the program's value of `{key}`: {error!r}"
             raise SerializationError(f"{text}. Set it only in the pool's initializer", str(key)) from error
-        if self._is_same(own, new):
+        if not variable.has_views and self._is_same(own, new):
             return
         self._keep_paths(own, new, DEPTH_MAX)
         if not _copy_into(own, new):

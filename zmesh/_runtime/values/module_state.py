@@ -21,7 +21,7 @@ from zmesh._base.functions import is_singledispatch
 from zmesh._base.pickling import Call
 from zmesh._base.user_modules import ANNOTATORS, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
-from zmesh._runtime.values import by_value, importability, modules, shared_arrays
+from zmesh._runtime.values import by_value, importability, modules, shared_arrays, views
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.state import THREAD
@@ -42,6 +42,7 @@ class Variable(NamedTuple):
     parts: "dict[Any, Variable] | None" = None  # of a definition, or of a value that cannot be pickled as a whole
     origin: Any = None  # of a lambda or closure: its `parts` apply to a function with this `origin_of`
     wrappers: int = 0  # of a function under its own name: see `count_wrappers`
+    has_views: bool = False  # it overlaps other arrays, so an equal value is no substitute
 
 
 class ModuleState(NamedTuple):
@@ -124,6 +125,11 @@ def is_immutable(value: Any) -> bool:
 
 
 class _Pickler(by_value._Pickler):
+    @functools.cached_property
+    def spans(self) -> dict[int, Call]:
+        """What is pickled for each span, by its id()."""
+        return {}
+
     def reducer_override(self, value: Any) -> Any:
         cls = type(value)
         if cls in _LOCKS:
@@ -139,6 +145,10 @@ class _Pickler(by_value._Pickler):
 
     def _reduce_shared(self, value: Any) -> Any:
         return shared_arrays.Unshared, (type(value).__name__,)
+
+    def _reduce_view(self, array: Any, span: Any) -> Any:
+        sent = self.spans.setdefault(id(span), Call(views.receive_span, span.ctypes.data, span))
+        return views.reduce_view(array, span, sent)
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         return modules.reduce_by_name(value) or super()._reduce_definition(value, name)
@@ -206,10 +216,13 @@ class Recorder:
     def modules(self) -> Iterator[tuple[str, ModuleState]]:
         """Yield the name and state of each module that workers can import."""
         by_value._register_by_value_modules()
+        namespaces = [self._given.get(name, vars(module)) for name, module in self._modules.items()]
+        spans = views.spans_of(views.arrays_in(namespaces))
         for name, module in self._modules.items():
             if not importability.is_by_value(module):
                 values = vars(module).copy()
-                variables = self._record_all(self._given.get(name, values), name, DEPTH_MAX)
+                with THREAD.using(spans=spans):
+                    variables = self._record_all(self._given.get(name, values), name, DEPTH_MAX)
                 yield name, ModuleState(values["__file__"], variables, frozenset([*values, *variables]))
 
     def _record_all(self, values: Mapping[Any, Any], module: str, depth: int) -> dict[Any, Variable]:
@@ -286,5 +299,7 @@ class Recorder:
                 parts = parts_of(value) if depth and is_record and len(parts_of(value)) <= PARTS_MAX else {}
                 return Variable(id(value), parts=self._record_all(parts, module, depth - 1))
             identity = 0 if cls in PLAIN else id(value)
-            self._pickled[id(value)] = value, Variable(identity, self._wrap(data), checksum_of(data))
+            has_views = bool(THREAD.spans) and not THREAD.spans.keys().isdisjoint(map(id, views.arrays_in([value])))
+            variable = Variable(identity, self._wrap(data), checksum_of(data), has_views=has_views)
+            self._pickled[id(value)] = value, variable
         return self._pickled[id(value)][1]

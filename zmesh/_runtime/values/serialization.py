@@ -176,19 +176,18 @@ def _dump(
         pickle_buffers: collects the out-of-band buffers. If None, buffers are copied into the pickle stream.
     """
     buffer_callback = None if pickle_buffers is None else pickle_buffers.append
-    try:
-        if THREAD.is_inheriting:  # only the other pickler recognizes shared memory
-            raise pickle.PicklingError
-        file = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, buffer_callback)
-        if file.has_classes and not is_error and holds_errors(value):
-            refs.clear()
-            if pickle_buffers is not None:
-                pickle_buffers.clear()
-            file = _dump_by_name(_ErrorPickler, value, buffer_callback)
-        return [*file.chunks, file.getvalue()]
-    except Exception as error:  # cloudpickle can pickle most of what pickle cannot, such as lambdas
-        if isinstance(error, RecursionError | MemoryError) or is_from_handler(error):
-            raise
+    if not THREAD.is_inheriting:  # only the other pickler recognizes shared memory
+        try:
+            file = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, buffer_callback)
+            if file.has_classes and not is_error and holds_errors(value):
+                refs.clear()
+                if pickle_buffers is not None:
+                    pickle_buffers.clear()
+                file = _dump_by_name(_ErrorPickler, value, buffer_callback)
+            return [*file.chunks, file.getvalue()]
+        except Exception as error:  # cloudpickle can pickle most of what pickle cannot, such as lambdas
+            if isinstance(error, RecursionError | MemoryError) or is_from_handler(error):
+                raise
     refs.clear()
     if pickle_buffers is not None:
         pickle_buffers.clear()

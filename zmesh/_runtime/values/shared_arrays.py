@@ -1,8 +1,10 @@
 """Arrays and tensors in memory that a forked process would share, as from `RawArray`. A copy would lose its writes."""
 
 import functools
+import mmap
 import sys
 from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
 
 from zmesh import _system
 from zmesh.exceptions import SerializationError
@@ -48,14 +50,15 @@ def _place_of(value: Any) -> tuple[Any, ...] | None:
     return None
 
 
-def is_memmap(value: Any) -> bool:
-    """Return whether a value views a `numpy.memmap`, which other processes can map again."""
-    numpy = sys.modules.get("numpy")
-    while numpy is not None and isinstance(value, numpy.ndarray):
-        if isinstance(value, numpy.memmap):
-            return True
-        value = value.base
-    return False
+def memmap_of(value: Any) -> Any:
+    """Return the `numpy.memmap` that has mapped the file which a value views, or None. Others can map that again."""
+    memmap = getattr(sys.modules.get("numpy"), "memmap", ())
+    while value is not None:
+        base = getattr(value, "base", None)
+        if isinstance(value, memmap) and isinstance(base, mmap.mmap):
+            return value
+        value = base
+    return None
 
 
 def is_of_multiprocessing(value: Any) -> bool:
@@ -75,14 +78,65 @@ def refusal(what: str) -> SerializationError:
 # What workers get instead.
 
 
-copied_types: set[str] = set()  # of the read-only copies in this process
+class _Copies:
+    """What this process has in place of shared memory.
+
+    Attributes:
+        reasons: Why it has read-only copies of arrays.
+        checksums: In a pool's worker, those of the storages of copied tensors, which cannot be read-only.
+    """
+
+    def __init__(self) -> None:
+        self.reasons: set[str] = set()
+        self.checksums: WeakKeyDictionary[Any, int] | None = None
 
 
-def read_only(copy: Any) -> Any:
+COPIES = _Copies()
+
+
+def read_only(copy: Any, reason: str = "") -> Any:
     """Return the copy of a shared array, on which writes raise."""
     copy.flags.writeable = False
-    copied_types.add(type(copy).__name__)
+    COPIES.reasons.add(reason or str(refusal("This worker has a copy of an array that")))
     return copy
+
+
+def explain_write(error: ValueError) -> None:
+    """Raise a SerializationError if a call may have failed because it wrote to a read-only copy."""
+    if COPIES.reasons and "read-only" in str(error):
+        raise SerializationError(". ".join([str(error), *sorted(COPIES.reasons)])) from error
+
+
+def watch_tensors() -> None:
+    """Make `check_tensors` work in this process."""
+    COPIES.checksums = WeakKeyDictionary()
+
+
+def note_tensor(copy: Any, _: object) -> None:
+    """Remember the contents of a tensor whose original is in shared memory."""
+    if COPIES.checksums is not None:
+        storage = copy.untyped_storage()
+        COPIES.checksums[storage] = _checksum_of(storage)
+
+
+def check_tensors() -> None:
+    """Raise if a call has written to the copy of a shared tensor, where the standard pools write to the original."""
+    checksums = COPIES.checksums or WeakKeyDictionary()
+    changed = [storage for storage, checksum in checksums.items() if _checksum_of(storage) != checksum]
+    for storage in changed:
+        del checksums[storage]
+    if changed:
+        raise SerializationError(
+            "the call has modified a tensor in shared memory, but its arguments are copies, so the change would be "
+            "lost. Return the result instead. If only the call needs the change, modify a clone()"
+        )
+
+
+def _checksum_of(storage: Any) -> int:
+    from zmesh._base.checksums import checksum_of
+    from zmesh._runtime.values.views import memory_at
+
+    return checksum_of(memory_at(storage.data_ptr(), storage.data_ptr() + storage.nbytes()).data)
 
 
 class Unshared:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._base.pickling import DispatchTable
-from zmesh._runtime.values import arrays, tensors
+from zmesh._runtime.values import arrays, shared_arrays, tensors
 from zmesh._runtime.values.state import THREAD
 
 # A slice is copied before pickling if its underlying buffers are larger than SLACK times the size of its elements, plus
@@ -53,7 +53,7 @@ def _find_reducers() -> DispatchTable:
             table[cls] = functools.partial(_reduce, _compact_arrow_array)
     tensor = getattr(sys.modules.get("torch"), "Tensor", None)
     if isinstance(tensor, type):
-        table[tensor] = functools.partial(_reduce, _compact_tensor)
+        table[tensor] = _reduce_tensor
     storage = getattr(sys.modules.get("torch.storage"), "TypedStorage", None)
     if isinstance(storage, type):
         table[storage] = functools.partial(_reduce, tensors.as_buffer)
@@ -67,6 +67,16 @@ def _reduce(compact: Callable[[Any], Any], value: Any) -> Any:
     """
     # Any protocol number works here, because neither Arrow nor torch looks at it.
     return (compact(value) if THREAD.ref_lists else value).__reduce_ex__(2)
+
+
+def _reduce_tensor(tensor: Any) -> Any:
+    import torch
+
+    reduced = _reduce(_compact_tensor, tensor)
+    is_plain = tensor.is_cpu and tensor.layout == torch.strided and not tensor.is_nested and tensor.numel()
+    if is_plain and not THREAD.uses_torch_format and tensor.is_shared():
+        return *reduced, True, None, None, shared_arrays.note_tensor
+    return reduced
 
 
 def _compact_arrow_array(array: Any) -> Any:
