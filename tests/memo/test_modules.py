@@ -208,3 +208,41 @@ def test_a_module_that_is_passed_on_counts_as_a_whole(tmp_path):
     for value in "1", "333":
         (tmp_path / "hl.py").write_text(f"def a(): return {value}")
         assert subprocess.check_output([sys.executable, "-B", "-c", program], cwd=tmp_path, text=True).strip() == value
+
+
+LOOKUPS = """
+import sys
+class Metric:
+    @classmethod
+    def all(cls):
+        return cls.__subclasses__()
+class Loss(Metric):
+    def value(self):
+        return {rate}
+def small():
+    return {rate}
+def by_globals(name): return globals()[name]()
+def by_module(name): return getattr(sys.modules[__name__], name)()
+def by_eval(name): return eval(name)()
+def by_method(_): return Metric.all()[0]().value()
+class Plain: pass
+class Derived(Plain): rate = {rate}
+def by_subclasses(_): return Plain.__subclasses__()[0].rate
+"""
+
+
+def test_code_that_is_looked_up_by_name_or_as_a_subclass_counts(tmp_path):
+    script = """
+import models, zmesh
+def run(lookup):
+    print("computed")
+    return lookup("small")
+zmesh.init("local", num_cpus=1)
+lookups = [value for name, value in vars(models).items() if name.startswith("by_")]
+print(zmesh.get([zmesh.remote(memo="memo")(run).remote(lookup) for lookup in lookups]))
+"""
+    (tmp_path / "main.py").write_text(script)
+    for rate, computed in (1, 5), (22, 5), (22, 0):
+        (tmp_path / "models.py").write_text(LOOKUPS.format(rate=rate))
+        done = subprocess.run([sys.executable, "main.py"], cwd=tmp_path, capture_output=True, text=True, check=True)
+        assert (str([rate] * 5) in done.stdout, done.stdout.count("computed"), done.stderr) == (True, computed, "")

@@ -3,7 +3,7 @@
 import annotationlib
 import types
 from collections import ChainMap
-from typing import Any
+from typing import Any, ClassVar
 
 import cloudpickle
 
@@ -15,7 +15,7 @@ _own, *_others = cloudpickle.Pickler.dispatch_table.maps
 class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Also pickles type aliases, type parameters, and annotations with names that only type checkers import."""
 
-    dispatch_table: Any = ChainMap(_own | type_hints.reducers(), *_others)
+    dispatch_table: ClassVar[Any] = ChainMap(_own | type_hints.reducers(), *_others)
 
     def _dynamic_function_reduce(self, function: types.FunctionType) -> Any:
         try:

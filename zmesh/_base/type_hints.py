@@ -22,7 +22,6 @@ from cloudpickle.cloudpickle import (
     _typevar_reduce,
 )
 
-
 VARIABLES = TypeVar, ParamSpec, TypeVarTuple
 _STARS = {TypeVar: "", TypeVarTuple: "*", ParamSpec: "**"}
 _EVALUATORS = "evaluate_bound", "evaluate_constraints", "evaluate_default"

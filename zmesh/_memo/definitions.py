@@ -13,7 +13,8 @@ from typing import Any
 
 from zmesh._base.functions import CO_VARKEYWORDS, code_objects, is_singledispatch
 from zmesh._base.user_modules import is_user_module
-from zmesh._runtime.values.code_names import resolve_lazy_imports
+from zmesh._runtime.values.code_names import lists_subclasses, resolve_lazy_imports
+from zmesh._runtime.values.importability import is_bound
 
 _EXCEPT_CLAUSES = [  # the operations with which `except Error`, `except*` and a bare `except` begin
     bytes(dis.opmap[name] for name in names)
@@ -28,6 +29,9 @@ def globals_of(function: types.FunctionType) -> dict[str, Any]:
     passed_on = functools.cache(lambda: _passed_on(function.__code__))
     found: dict[str, Any] = {}
     seen: list[types.ModuleType] = []
+    if names & {"globals", "eval", "exec"} or {"modules", "__name__"} <= attributes:  # it may look up any of them
+        is_imported = function.__globals__.get("__name__") != "__main__"
+        names |= {name for name in function.__globals__ if is_imported and not name.startswith("__")}
     todo = [("", function.__globals__, names)]
     while todo:
         before, space, names = todo.pop()
@@ -44,7 +48,18 @@ def globals_of(function: types.FunctionType) -> dict[str, Any]:
                 is_whole = name in passed_on()  # as to `getattr`
                 own = {one for one in vars(value) if is_whole and not one.startswith("__")}
                 todo.append((f"{before}{name}.", vars(value), attributes | own))
+    if "__subclasses__" in attributes:
+        found |= {f"subclasses of {name}": them for name, value in found.items() if (them := _subclasses_of(value))}
     return found
+
+
+def _subclasses_of(value: Any) -> list[type[Any]]:
+    """Return the subclasses of one of the program's classes at any depth, except those that have been replaced."""
+    if not (isinstance(value, type) and is_user_module(value.__module__)):
+        return []
+    subclasses: list[type[Any]] = list(filter(is_bound, type.__subclasses__(value)))
+    subclasses.sort(key=lambda cls: (cls.__module__, cls.__qualname__))
+    return [descendant for cls in subclasses for descendant in (cls, *_subclasses_of(cls))]
 
 
 def _names(code: types.CodeType) -> tuple[set[str], set[str]]:
@@ -82,6 +97,9 @@ def rest_of_class(cls: type[Any]) -> dict[str, Any]:
     }
     if is_user_module(type(cls).__module__):
         rest["the metaclass"] = type(cls)
+    methods = [getattr(value, "__func__", None) for value in attributes.values() if type(value) is classmethod]
+    if any(lists_subclasses(method.__code__) for method in methods if type(method) is types.FunctionType):
+        rest["the subclasses"] = _subclasses_of(cls)
     for name, field in attributes.get("__dataclass_fields__", {}).items():
         if field.metadata:
             rest[f"metadata {name}"] = field.metadata

@@ -37,7 +37,7 @@ class Settings:
         has_script: Whether their initializer imports the script, as under `zmesh launch`.
         numbers: Those for the names of its workers.
         awaits_calls, awaits_workers: Whether the program's exit waits for the calls, and for the workers to exit.
-        is_interruptible: Whether `Workers.interrupt` works, which costs each worker a call.
+        is_interruptible: Whether the owner of the pool interrupts its calls, also while the program goes on.
         replaces_leaking: Whether a worker whose memory grows from call to call is replaced.
         broken: Why no worker can start, if that is so. It is set before any call reports that.
         held_back: The number of calls that the caller has yet to submit; None if unknown.
@@ -158,8 +158,12 @@ class Workers(Protocol):
     def kill(self) -> None:
         """Kill the workers that have calls, now or later. Thread-safe."""
 
-    def interrupt(self) -> bool:
-        """Send SIGINT to the workers that have calls, and return whether there were any. Thread-safe."""
+    def interrupt(self, *, is_starting_awaited: bool = True) -> bool:
+        """Send SIGINT to the workers that have calls, and return whether there were any. Thread-safe.
+
+        Args:
+            is_starting_awaited: Wait for those that are still starting, instead of killing them.
+        """
 
     def close(self) -> None:
         """Release what only further workers would need. All workers have been told to end."""

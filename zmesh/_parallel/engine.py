@@ -21,6 +21,7 @@ from zmesh._parallel.slices import record_overhead
 from zmesh._runtime.host.interrupts import GuardedRLock
 
 HANDOVER_POLL_S = 0.005
+CLEANUP_S = 5.0  # see `interrupt`
 
 
 class Engine:
@@ -104,6 +105,15 @@ class Engine:
         """Cancel the queued calls, and kill the workers of the others."""
         self.close(cancel_futures=True)
         self.workers.kill()
+
+    def interrupt(self) -> None:
+        """Like `kill`, but first raise KeyboardInterrupt in the running calls, and give them some time to clean up."""
+        self.close(cancel_futures=True)
+        try:
+            self.workers.interrupt(is_starting_awaited=False)
+            self._finished.wait(CLEANUP_S)
+        finally:
+            self.workers.kill()
 
     def join(self) -> None:
         """After `close`, wait until the calls have finished and the workers have exited."""

@@ -39,7 +39,9 @@ def _kill_if_failed() -> None:
     for engine, settings in list(_started.items()):
         if settings.is_interruptible and settings.awaits_workers:  # its calls get Ctrl-C, and may be cleaning up
             continue
-        if settings.awaits_calls and (ended_by_ctrl_c() or (ended_by_error() and not settings.awaits_workers)):
+        if settings.awaits_workers and ended_by_ctrl_c():
+            engine.interrupt()
+        elif settings.awaits_calls and not settings.awaits_workers and (ended_by_ctrl_c() or ended_by_error()):
             engine.kill()
 
 
@@ -174,6 +176,12 @@ class Engines:
         self.is_closed = self.is_killed = True
         for engine in self.all:
             engine.kill()
+
+    def interrupt(self) -> None:
+        """See `Engine.interrupt`."""
+        self.is_closed = self.is_killed = True
+        for engine in self.all:
+            engine.interrupt()
 
     def join(self) -> None:
         """See `Engine.join`."""

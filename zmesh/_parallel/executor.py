@@ -186,12 +186,12 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             self._engines.join()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
-        """Shut down and wait. After Ctrl-C, kill running calls instead of waiting for them.
+        """Shut down and wait. After Ctrl-C, interrupt running calls, and kill those that go on for five seconds.
 
         If the mesh could not run calls, and the program has seen none of their errors, this raises the first.
         """
         if kind is KeyboardInterrupt:
-            self.kill_workers()
+            self._engines.interrupt()
         self.shutdown()
         if kind is None:
             self._settings.refusals.check()

@@ -455,7 +455,7 @@ def test_ctrl_c_in_a_with_block_ends_all_calls(tmp_path: pathlib.Path) -> None:
     submitted = [executor.submit(wait_for, tmp_path / "never") for _ in range(3)]
     until(submitted[0].running)
     executor.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
-    assert isinstance(submitted[0].exception(timeout=0), BrokenProcessPool)
+    assert isinstance(submitted[0].exception(timeout=0), BrokenProcessPool | KeyboardInterrupt)  # once it has begun
     assert submitted[2].cancelled()
 
 

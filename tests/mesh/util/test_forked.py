@@ -657,9 +657,9 @@ def test_a_table_whose_rows_are_no_longer_shared_has_changed(run):
 
 
 SLEEPING = """
-import subprocess
+import os
 def work(_):
-    subprocess.run(["sh", "-c", "echo > started; exec sleep 600"])
+    os.waitpid(os.posix_spawnp("sh", ["sh", "-c", "echo > started; exec sleep 600"], os.environ), 0)
 with {}(2) as pool:
     list(pool.map(work, range(4)))
 """
@@ -673,7 +673,7 @@ def test_no_process_outlives_the_program(start, tmp_path, pool, number):
         processes = family(program.pid)
         program.send_signal(number)
         _, errors = program.communicate(timeout=60)
-    assert (program.returncode, errors.count("Traceback")) == (-number, number == signal.SIGINT)
+    assert (program.returncode, errors.count("Traceback")) == (-number, number == signal.SIGINT), errors
     until(lambda: all(map(gone, processes)))
 
 
@@ -684,6 +684,30 @@ def test_a_program_that_fails_does_not_wait_for_an_open_pool(start, first, error
         f"{first}\npool = Pool(1)\npool.apply(abs, [1])\npool.map_async(time.sleep, [600] * 9)\nraise {error}"
     ) as program:
         assert program.communicate(timeout=60)[1].endswith(f"{error}\n")
+
+
+@pytest.mark.parametrize("first", ["pass", "import zmesh; zmesh.init('local', num_cpus=1)"])
+@pytest.mark.parametrize("block", ["with Executor(2) as pool:", "for pool in [Executor(2)]:"])
+def test_ctrl_c_lets_the_calls_of_an_executor_clean_up_but_not_go_on(start, tmp_path, first, block):
+    script = f"""
+{first}
+import pathlib, zmesh._parallel.engine
+zmesh._parallel.engine.CLEANUP_S = 3
+def work(name):
+    try:
+        pathlib.Path(name).touch()
+        time.sleep(600)
+    except KeyboardInterrupt:
+        pathlib.Path(name + " saved").touch()
+        time.sleep(600 * (name == "stubborn"))
+{block}
+    list(pool.map(work, ["quick", "stubborn"]))
+"""
+    with start(script) as program:
+        until(lambda: (tmp_path / "quick").exists() and (tmp_path / "stubborn").exists())
+        program.send_signal(signal.SIGINT)
+        assert program.communicate(timeout=60)[1].endswith("KeyboardInterrupt\n")
+    assert len(list(tmp_path.glob("* saved"))) == 2
 
 
 def test_a_call_may_refer_to_its_pool_but_not_use_it(run):

@@ -637,6 +637,75 @@ with Pool(1) as pool:
     assert run(mode, script) == ("True\nTrue\nTrue\n[3000.0, 3000.0] [None]\n", "")
 
 
+INITIALIZERS = [
+    "def init(given): global limit; limit = given",
+    "def setup(given): global limit; limit = given + 0\ndef init(given): setup(given)",
+    "def setup(_, given): global limit; limit = given\ninit = functools.partial(setup, None)",
+    "def init(given): sys.modules[__name__].limit = given + 5",
+]
+
+
+@pytest.mark.parametrize("mode", ["zmesh", "alone"])
+def test_what_an_initializer_sets_outlasts_the_scripts_changes(run, mode):
+    script = "def read(): return limit\n"
+    for initializer in INITIALIZERS:
+        script += f"""{initializer}
+limit = 1
+with Pool(1, init, [limit]) as pool:
+    for limit in 1, 2: print(pool.apply(read))
+"""
+    assert run(mode, script) == run("fork", script)
+
+
+def test_workers_get_their_own_locks_and_thread_local_values(run):
+    script = """
+import sqlite3, threading
+local, lock, guarded = threading.local(), threading.Lock(), [threading.RLock()]
+local.offset = 10
+def connect(): local.database = sqlite3.connect(":memory:")
+def job(n):
+    with lock, guarded[0]: return local.database.execute("select ?", [n + local.offset]).fetchone()
+with Pool(2, connect) as pool: print(pool.map(job, range(3)), pool.map(job, [5]))
+"""
+    assert run("zmesh", script) == run("fork", script)
+
+
+def test_a_modules_cached_singletons_are_inherited(run):
+    module = """
+import functools, os, sqlite3, types
+@functools.cache
+def settings(): return types.SimpleNamespace(rate=1)
+@functools.lru_cache(1)
+def token(): return os.environ["TOKEN"]
+@functools.cache
+def database(): return sqlite3.connect(":memory:")
+"""
+    script = """
+import os
+from tools import database, settings, token
+settings().rate, os.environ["TOKEN"] = 2, "first"
+token(), database()
+os.environ["TOKEN"] = "second"
+def job(): return settings().rate, token(), token.cache_clear(), token(), database().execute("select 1").fetchone()
+with Pool(1) as pool: print(pool.apply(job))
+"""
+    assert run("zmesh", script, tools=module) == run("fork", script, tools=module)
+
+
+def test_a_change_to_a_variable_empties_the_caches_that_use_it(run):
+    script = """
+def scale(n): return n * factor
+@functools.cache
+def scaled(n): return scale(n)
+@functools.cache
+def model(): return []
+def job(): model().append(1); return scaled(2), len(model())
+with Pool(1) as pool:
+    for factor in 1, 7: print(pool.apply(job))
+"""
+    assert run("zmesh", script) == ("(2, 1)\n(14, 2)\n", "")
+
+
 SETTINGS = """
 import csv, decimal, locale, logging, numpy, tempfile
 tempfile.tempdir = '.'

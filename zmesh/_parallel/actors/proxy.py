@@ -19,6 +19,7 @@ from zmesh._parallel.callables import Captured
 from zmesh._parallel.calls import Call, Worker
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._wire.ids import NODE_ID_BYTES
+from zmesh._wire.messages import PENDING
 from zmesh.actor import kill
 from zmesh.exceptions import MeshError
 from zmesh.remote_function import remote
@@ -155,6 +156,11 @@ class WorkerProxy:
                 ref: ObjectRef[None] = task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(pid)
                 return ref
         return None
+
+    @property
+    def accepts_interrupts(self) -> bool:
+        """Whether `interrupt` would not have to wait for the worker to start."""
+        return self._process is not None and self._process._entry.status != PENDING
 
     def finish(self) -> "ObjectRef[Any] | None":
         """Have the worker do what a process does at exit. Return the ref of that call, or None if it is not running."""

@@ -111,9 +111,16 @@ class ActorWorkers:
         for proxy in self._busy():
             proxy.kill()
 
-    def interrupt(self) -> bool:
+    def interrupt(self, *, is_starting_awaited: bool = True) -> bool:
         """See `Workers`."""
         running = sorted(self._busy(), key=lambda proxy: not proxy.is_up)  # the others must be waited for
+        if not is_starting_awaited:
+            for proxy in running:
+                if proxy.accepts_interrupts:
+                    proxy.interrupt()
+                else:
+                    proxy.kill()
+            return bool(running)
         refs = [ref for proxy in running if (ref := proxy.interrupt()) is not None]
         with contextlib.suppress(MeshError):  # a host has died
             api.get(refs)
@@ -226,7 +233,8 @@ class ActorWorkers:
     def _start(self, worker: Worker) -> WorkerProxy:
         self._join_session(api.auto_init())
         actor = self._placement.start(self.inheritance.arguments, worker.node if worker.is_pinned else "")
-        proxy = self._proxies[worker] = WorkerProxy(worker, actor, is_interruptible=self._settings.is_interruptible)
+        is_interruptible = self._settings.is_interruptible or self._settings.awaits_workers
+        proxy = self._proxies[worker] = WorkerProxy(worker, actor, is_interruptible=is_interruptible)
         worker.is_started = True
         return proxy
 

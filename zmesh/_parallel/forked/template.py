@@ -29,9 +29,9 @@ from zmesh._runtime.host import exit_steps
 from zmesh._runtime.program import loggers
 from zmesh._runtime.values.change_detection import edited_modules, mark_reloaded
 
-# A request is the number of a worker, with its descriptors to start it or without to kill it. A reply is the number of
-# a worker that has exited, and its exit code, which is negative for a signal.
-_REQUEST, _REPLY = struct.Struct("<Q"), struct.Struct("<Qi")
+# A request is the number of a worker, and a signal for it, or 0 and its descriptors to start it. A reply is the number
+# of a worker that has exited, and its exit code, which is negative for a signal.
+_REQUEST, _REPLY = struct.Struct("<Qi"), struct.Struct("<Qi")
 FORK_FAILED = 1000  # in place of an exit code
 
 
@@ -50,13 +50,13 @@ class Template:
     def start_worker(self, number: int, channel: Channel) -> None:
         """Have a worker forked."""
         socket.send_fds(
-            self.control, [_REQUEST.pack(number)], [channel.far_end.fileno(), channel.mailbox.file.fileno()]
+            self.control, [_REQUEST.pack(number, 0)], [channel.far_end.fileno(), channel.mailbox.file.fileno()]
         )
 
-    def kill_worker(self, number: int) -> None:
-        """Have a worker killed, unless it has exited. Thread-safe."""
+    def signal_worker(self, number: int, kind: int) -> None:
+        """Have a signal sent to a worker, unless it has exited. Thread-safe."""
         with contextlib.suppress(OSError):  # the template has exited
-            self.control.send(_REQUEST.pack(number))
+            self.control.send(_REQUEST.pack(number, kind))
 
     def read_exit(self) -> tuple[int, int] | None:
         """Wait for the number and the exit code of a worker. Return None if the template has exited."""
@@ -191,12 +191,12 @@ class _Server:
             return False
         if not request:
             return False
-        (number,) = _REQUEST.unpack(request)
+        number, kind = _REQUEST.unpack(request)
         if fds:
             self._fork_worker(number, *fds)
         for pid, other in self._workers.items():
             if other == number and not fds:
-                os.kill(pid, signal.SIGKILL)
+                os.kill(pid, kind)
         return True
 
     def _fork_worker(self, number: int, socket_fd: int, mailbox_fd: int) -> None:

@@ -19,7 +19,7 @@ from zmesh._base.pickling import CachedFunction, Call
 from zmesh._parallel.forked.digests import digest_of, is_ufunc
 from zmesh._parallel.forked.pickling import Pickler, Shared, attributes_of
 from zmesh._runtime.values import views
-from zmesh._runtime.values.code_names import assigned_names, global_names
+from zmesh._runtime.values.code_names import assigned_by, global_names
 from zmesh._runtime.values.shared_arrays import SharedRanges
 from zmesh._runtime.values.sharing import Parts
 from zmesh._runtime.values.snapshots import CHEAP_S, budget_allows, changed_in_place, is_constant
@@ -412,16 +412,13 @@ class Heir:
         owners += [number for number, value in shared.objects.items() if type(value) is not object]
         before = {owner: dict(namespace_of(shared, owner)) for owner in owners}
         code = getattr(initializer, "__code__", None)
-        used, assigned = (global_names(code), assigned_names(code)) if code is not None else ((), [])
-        named = [name for name in used if name in before["__main__"]]
+        named = [name for name in (global_names(code) if code else ()) if name in before["__main__"]]
         digests = {name: digest_of(before["__main__"][name], SMALL_BYTES_MAX)[0] for name in named}
         initializer(*initargs)
         for owner, values in before.items():
             now = namespace_of(shared, owner)
             self._pinned |= {(owner, name) for name in now if now[name] is not values.get(name, Absent)}
-        for name in assigned:  # as in `data = given`, where the script has passed its own `data`
-            if any(before["__main__"].get(name, Absent) is argument for argument in initargs):
-                self._pinned.add(("__main__", name))
+        self._pinned |= {("__main__", name) for name in assigned_by(initializer)}  # even to the value that it had
         for name, digest in digests.items():
             if digest_of(before["__main__"][name], SMALL_BYTES_MAX)[0] != digest:
                 self._pinned.add(("__main__", name))

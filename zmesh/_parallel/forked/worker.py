@@ -5,6 +5,7 @@ import contextlib
 import logging
 import os
 import pickle
+import signal
 import socket
 import sys
 import threading
@@ -29,6 +30,7 @@ from zmesh.exceptions import SerializationError
 LOGGERS, CALLABLE, CALL, END = range(4)
 # The record of a call's outcome. That of an error holds its traceback and its pickle.
 RESULT, ERROR, BROKEN = range(3)
+INTERRUPT = getattr(signal, "SIGRTMAX", signal.SIGUSR2)  # from the program. A terminal's SIGINT does nothing
 _NO_MESH = "a worker that was forked cannot join the program's mesh; call zmesh.init() before you create the pool"
 
 
@@ -45,6 +47,7 @@ class ForkedWorker:
         self._restorer = Restorer(shared.loads)
         self._update = Update(None)  # of the current callable
         self._load_error: BaseException | None = None  # the next batch tries again
+        self._is_calling = self._is_interrupted = False
         self._sending = threading.Lock()  # the call's threads may log
 
     def run(self, number: int, program: int, settings: Settings) -> None:
@@ -53,6 +56,8 @@ class ForkedWorker:
         vars(util)["_run_after_forkers"]()
         generators.reseed()
         loggers.send = self._send_log_record
+        on_sigint = signal.getsignal(signal.SIGINT)
+        signal.signal(INTERRUPT, lambda *_: self._interrupt(on_sigint))
         failure = self._initialize(settings)
         while self._socket.recv(1):
             records = self._read_batch()
@@ -69,6 +74,12 @@ class ForkedWorker:
         atexit._run_exitfuncs()
         exit_steps.close_files()
         self._flush()
+
+    def _interrupt(self, on_sigint: object) -> None:
+        """Interrupt the running call, unless the program or the initializer has decided what Ctrl-C does."""
+        self._is_interrupted = callable(on_sigint) and signal.getsignal(signal.SIGINT) is on_sigint
+        if self._is_interrupted and self._is_calling:
+            raise KeyboardInterrupt
 
     def _initialize(self, settings: Settings) -> bytes | None:
         try:
@@ -135,8 +146,13 @@ class ForkedWorker:
             if self._load_error is not None:
                 raise self._load_error
             args, kwargs = self._shared.loads(data, buffers)
+            self._is_calling = True
+            if self._is_interrupted:  # the pool is ending
+                raise KeyboardInterrupt
             result = self._restorer.call(args, kwargs)
+            self._is_calling = False
         except BaseException as error:
+            self._is_calling = False
             return ERROR, self._pack_error(error), []
         try:
             return RESULT, *self._pickler.dumps(result)

@@ -26,7 +26,7 @@ from zmesh._parallel.forked.capturing import INHERITED, ForkCapturer
 from zmesh._parallel.forked.channel import Channel, Record, descriptors_lock, private
 from zmesh._parallel.forked.pickling import Pickler, Shared
 from zmesh._parallel.forked.variables import Unsupported, Variables
-from zmesh._parallel.forked.worker import BROKEN, CALL, CALLABLE, END, LOGGERS, RESULT, unpicklable
+from zmesh._parallel.forked.worker import BROKEN, CALL, CALLABLE, END, INTERRUPT, LOGGERS, RESULT, unpicklable
 from zmesh._runtime.program import loggers
 from zmesh.exceptions import SerializationError, TaskError
 
@@ -225,11 +225,14 @@ class ForkedWorkers:
         self._processes.killed_at = min(self._processes.killed_at, monotonic() + END_S)
         for process in list(self._started.values()):
             if process.unresolved:
-                self._processes.template.kill_worker(process.number)
+                self._processes.template.signal_worker(process.number, signal.SIGKILL)
 
-    def interrupt(self) -> bool:
-        """See `Workers`. Only actors are ever interrupted."""
-        return False
+    def interrupt(self, *, is_starting_awaited: bool = True) -> bool:
+        """See `Workers`."""
+        numbers = [process.number for process in list(self._started.values()) if process.unresolved]
+        for number in numbers:
+            self._processes.template.signal_worker(number, INTERRUPT)
+        return bool(numbers)
 
     def end(self, worker: Worker) -> None:
         """See `Workers`."""
@@ -268,7 +271,7 @@ class ForkedWorkers:
         if not process.unresolved:
             self._reports.append(Report(worker, [], 0))
         elif self._is_killed:
-            self._processes.template.kill_worker(process.number)
+            self._processes.template.signal_worker(process.number, signal.SIGKILL)
 
     def _start(self, worker: Worker) -> _Process:
         process = _Process(worker, self._logging_state)

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from typing import Any
 
 from zmesh._base.functions import code_objects
+from zmesh._base.pickling import CachedFunction
 
 CODES_MAX = 4096
 
@@ -48,6 +49,26 @@ def assigned_names(code: types.CodeType) -> list[str]:
     import dis
 
     return [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "STORE_GLOBAL"]
+
+
+def reached_from(target: Any) -> list[types.FunctionType]:
+    """Return the script's function behind a callable, and those that it may call by name, at any depth."""
+    functions, pending = [], [target]
+    while pending:
+        value = pending.pop()
+        if type(value) in (functools.partial, types.MethodType, CachedFunction):
+            pending += [getattr(value, name, None) for name in ("func", "__func__", "__wrapped__")]
+        elif type(value) is types.FunctionType and value not in functions:
+            pending.append(vars(value).get("__wrapped__"))
+            if value.__globals__.get("__name__") == "__main__":
+                functions.append(value)
+                pending += map(value.__globals__.get, global_names(value.__code__))
+    return functions
+
+
+def assigned_by(target: Any) -> set[str]:
+    """Return the script's globals that a callable may assign."""
+    return {name for function in reached_from(target) for name in assigned_names(function.__code__)}
 
 
 def lists_subclasses(code: types.CodeType) -> bool:

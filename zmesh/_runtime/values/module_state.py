@@ -9,7 +9,6 @@ import importlib
 import io
 import itertools
 import sys
-import threading
 import types
 import weakref
 import zlib
@@ -17,20 +16,20 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from zmesh._base.checksums import checksum_of
-from zmesh._base.functions import is_singledispatch
-from zmesh._base.pickling import Call
+from zmesh._base.functions import CO_VARARGS, CO_VARKEYWORDS, is_singledispatch
+from zmesh._base.pickling import CachedFunction, Call
 from zmesh._base.user_modules import ANNOTATORS, is_zmesh_module
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
-from zmesh._runtime.values import by_value, importability, modules, shared_arrays, views
+from zmesh._runtime.values import by_value, importability, modules, reducers, shared_arrays, views
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.state import THREAD
 
 DEPTH_MAX = 3  # how deeply a value that cannot be pickled is split into its items or attributes
 PARTS_MAX = 1000  # a value with more items is not split
+RESULT = "()"  # among the parts of a cached function
 
 _PASSIVE = ("builtins", "abc", "typing")  # the modules of the metaclasses that leave attributes alone
-_LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 
 
 class Variable(NamedTuple):
@@ -63,6 +62,8 @@ def parts_of(value: Any) -> Any:
         defaults = _defaults_of(value) | (value.__kwdefaults__ or {})
         cells = {key: cell.cell_contents for key, cell in _cells_of(value).items() if cell != types.CellType()}
         return vars(value) | {f"{name}=": default for name, default in defaults.items()} | cells
+    if cls is CachedFunction and _is_singleton(value) and value.cache_info().currsize:
+        return vars(value) | {RESULT: value()}
     if cls in (staticmethod, classmethod, property):
         return {"__wrapped__": value.fget if cls is property else value.__func__}
     return value if issubclass(cls, dict) else vars(value) if cls.__dictoffset__ else {}
@@ -72,6 +73,8 @@ def assign(owner: Any, key: Any, value: Any) -> None:
     """Set one of the `parts_of` an object."""
     if isinstance(owner, type):
         setattr(owner, key, value)
+    elif type(owner) is CachedFunction and key == RESULT:
+        _set_result(owner, value)
     elif type(owner) is not types.FunctionType:
         parts_of(owner)[key] = value
     elif key in (cells := _cells_of(owner)):
@@ -85,6 +88,24 @@ def assign(owner: Any, key: Any, value: Any) -> None:
         owner.__defaults__ = tuple(reversed((_defaults_of(owner) | {key[:-1]: value}).values()))
     else:
         owner.__kwdefaults__ = (owner.__kwdefaults__ or {}) | {key[:-1]: value}
+
+
+def _is_singleton(cached: Any) -> bool:
+    """Return whether a cached function has only one result, as `get_settings()` does, which callers may modify."""
+    code = getattr(cached.__wrapped__, "__code__", None)
+    has_inputs = code is None or code.co_argcount or code.co_kwonlyargcount or code.co_freevars
+    return not has_inputs and not cached.__wrapped__.__code__.co_flags & (CO_VARARGS | CO_VARKEYWORDS)
+
+
+def _set_result(cached: Any, result: Any) -> None:
+    """Fill the cache of such a function. Only a call can do that, so it briefly gets other code."""
+    function = cached.__wrapped__
+    code, function.__code__, function.__defaults__ = function.__code__, (lambda value: value).__code__, (result,)
+    try:
+        cached.cache_clear()
+        cached()
+    finally:
+        function.__code__, function.__defaults__ = code, None
 
 
 def _defaults_of(function: types.FunctionType) -> dict[str, Any]:
@@ -132,8 +153,8 @@ class _Pickler(by_value._Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         cls = type(value)
-        if cls in _LOCKS:
-            return _new_lock, (_LOCKS[cls],)
+        if cls in reducers.LOCKS:
+            return reducers.LOCKS[cls](value)
         if THREAD.is_inheriting and shared_arrays.is_of_multiprocessing(value):
             return self._reduce_shared(value)
         # Such an object owns a file, a directory or a connection, which a copy would lack or destroy.
@@ -169,10 +190,6 @@ def _attributes_of_wrapper(wrapper: types.FunctionType) -> dict[str, Any]:
         for name, value in vars(wrapper).items()
         if type(value) is not types.FunctionType or value.__globals__ is not wrapper.__globals__
     }
-
-
-def _new_lock(name: str) -> Any:
-    return getattr(threading, name)()
 
 
 def dumps(value: Any, refs: list[Any], normalize: Any = None) -> bytes | None:
@@ -286,7 +303,8 @@ class Recorder:
         if type(wrapper).__module__ not in self._modules:
             wrapped = values.get("__wrapped__")
             is_own = callable(wrapped) and getattr(wrapped, "__module__", None) in self._modules
-            values = {"__wrapped__": wrapped} if is_own and not isinstance(wrapped, type) else {}
+            keys = ("__wrapped__", RESULT) if is_own and not isinstance(wrapped, type) else ()
+            values = {key: values[key] for key in keys if key in values}
         parts = self._record_all(values, module, depth - 1)
         return Variable(id(wrapper), parts=parts) if parts else None
 

@@ -12,8 +12,10 @@ import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from zmesh._base.pickling import CachedFunction
 from zmesh._base.user_modules import is_user_module
 from zmesh._runtime.values import classes, definitions, main_module
+from zmesh._runtime.values.code_names import assigned_by, global_names, reached_from
 from zmesh._runtime.values.sharing import Parts
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
 from zmesh._runtime.values.state import CLASSES
@@ -70,6 +72,8 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
             for name in values.keys() - scope.pinned:
                 if scope.versions.get(name):
                     loaded.setdefault((id(scope), name), _Loaded(scope.target, name, values[name], name in keep))
+        if changed := {name for name in values.keys() - keep if scope.versions.get(name)}:
+            _clear_caches(scope.target, changed)
         scope.versions |= versions
         for name, value in values.items():
             if name not in keep:
@@ -82,6 +86,13 @@ def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> 
         # Replace the versions instead of merging them, because a class always arrives with all its attributes.
         scope.versions = versions
         classes.set_attributes(scope.target, values, keep, replace=False)
+
+
+def _clear_caches(namespace: dict[str, Any], changed: set[str]) -> None:
+    """Empty the caches of the functions that use one of these globals."""
+    for cached in [value for value in namespace.values() if type(value) is CachedFunction]:
+        if any(not changed.isdisjoint(global_names(function.__code__)) for function in reached_from(cached)):
+            cached.cache_clear()
 
 
 @contextlib.contextmanager
@@ -123,9 +134,15 @@ def run_initializer(initializer: Callable[..., object], initargs: tuple[Any, ...
         for name, value in values.items()
         if not name.startswith("__") and not is_constant(value)
     ]
+    defined = dict(main_module.names())
     initializer(*initargs)
+    # What it has set in the module `__main__` belongs to the script's globals, which are a dict of their own here.
+    of_module = {name: value for name, value in main_module.names().items() if defined.get(name, _ABSENT) is not value}
     for key, values in before.items():
         scope = _worker.scopes[key]
+        if isinstance(scope.target, dict) and scope.target.get("__name__") == "__main__":
+            scope.target |= of_module
+            scope.pinned |= assigned_by(initializer)  # even to the value that it had
         scope.pinned |= {name for name, value in scope.values.items() if values.get(name, _ABSENT) is not value}
     for scope, snapshot in snapshots:
         if snapshot.name not in scope.pinned and snapshot.differs():

@@ -6,6 +6,7 @@ import functools
 import importlib
 import struct
 import sys
+import threading
 import types
 import typing
 import weakref
@@ -16,7 +17,7 @@ from zmesh._base import hidden_paths
 from zmesh._base.generators import GLOBAL_GENERATORS, is_global_generator
 from zmesh._base.pickling import REDUCERS, DispatchTable
 from zmesh._runtime.values import slices
-from zmesh._runtime.values.state import SentinelKey
+from zmesh._runtime.values.state import THREAD, SentinelKey
 
 # Objects that are pickled by name, so that each process uses its own instance. Each key is the (module, name) of the
 # object's class, and each value is the (module, attribute) that holds the object. A copy of a global random generator
@@ -25,6 +26,12 @@ _SINGLETONS = GLOBAL_GENERATORS | {
     ("dataclasses", "_MISSING_TYPE"): ("dataclasses", "MISSING"),
     ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
+}
+
+# A pool's worker gets a lock of its own, as from a fork.
+LOCKS: DispatchTable = {
+    threading.Lock: lambda _: (threading.Lock, ()),
+    type(threading.RLock()): lambda _: (threading.RLock, ()),
 }
 
 
@@ -62,6 +69,8 @@ def table() -> DispatchTable:
     The table is a plain dict, because lookups in cloudpickle's own ChainMap are slow.
     """
     reducers: DispatchTable = _path_reducer() | slices.reducers() | copyreg.dispatch_table | REDUCERS | _own_reducers()
+    if THREAD.is_inheriting:
+        reducers |= LOCKS | {threading.local: lambda local: (threading.local, (), vars(local))}
     tempfile = sys.modules.get("tempfile")
     if tempfile is not None:
         reducers[tempfile._TemporaryFileWrapper] = _reduce_temporary
