@@ -114,3 +114,30 @@ def test_report_returns_only_after_the_controller_has_the_checkpoint(tmp_path, m
         received += [checkpoint_of(row).to_dict()["step"] for _, rows, _ in events for row in rows]
         events, state, _ = slot.advance("t" if state == PAUSED else "", math.inf)
     assert returned == received == list(range(5))
+
+
+class WritingSlot(Slot):
+    @staticmethod
+    def function(config):
+        pathlib.Path("notes").touch()
+
+
+def test_a_trial_whose_files_cannot_be_sent_fails_and_the_rest_of_its_batch_does_not(tmp_path, monkeypatch):
+    def snapshot_files(directory, names):
+        if directory.endswith("first"):
+            raise PermissionError
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(slots, "get_runtime_context", lambda: StubContext)
+    monkeypatch.setattr(slots.host_folder, "host_path", lambda folder, marker: (folder, False))
+    monkeypatch.setattr(slots.host_folder, "snapshot_files", snapshot_files)
+    slot = WritingSlot({}, {}, ("elsewhere", 0), str(tmp_path))
+    requests = [TrialRequest(name, name, {}, str(tmp_path / name)) for name in ("first", "second")]
+    events, state, files = slot.run_trials(requests, 60.0)
+    while state != IDLE:
+        new_events, state, new_files = slot.advance()
+        events, files = events + new_events, files | new_files
+    assert events == [("first", [], slots.FAILED), ("second", [], ENDED)]
+    assert {name: [*changes.written] for name, changes in files.items()} == {"second": ["notes"]}
+    with pytest.raises(PermissionError, match=f"the trial's files are in {tmp_path}/first"):
+        slot.error("first")

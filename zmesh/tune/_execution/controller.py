@@ -277,11 +277,10 @@ class TuneController:
                 is_complete = False
         return is_complete
 
-    def _receive_files(self, slot: SlotState, events: list[Event], files: dict[str, list[host_folder.Changes]]) -> None:
+    def _receive_files(self, slot: SlotState, events: list[Event], files: dict[str, host_folder.Changes]) -> None:
         """Write the files of a reply, and let the host delete those of the trials that have ended."""
-        for trial_id, batches in files.items():
-            for changes in batches:
-                slot.private[trial_id].take(changes)
+        for trial_id, changes in files.items():
+            slot.private[trial_id].take(changes)
         ended = {trial_id: slot.private.pop(trial_id, None) for trial_id, _, outcome in events if outcome}
         if copies := [directory.there for trial_id, directory in ended.items() if directory and trial_id in files]:
             api.get(slot.actor.discard.remote(copies))

@@ -48,7 +48,7 @@ TRIAL_THREAD_NAME = "trial"  # the name of the thread that runs trials
 ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
 
 Event = tuple[str, list[Row], str | None]  # (trial ID, its new reports, its outcome or None if it is still running)
-Reply = tuple[list[Event], str, dict[str, list[Changes]]]  # see `Slot.advance`
+Reply = tuple[list[Event], str, dict[str, Changes]]  # see `Slot.advance`
 
 
 class Slot:
@@ -108,8 +108,6 @@ class Slot:
         self._finished: threading.Thread | None = None  # the last one that has run all its trials
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
-        self._files: dict[str, list[Changes]] = {}  # {ID of a trial: the files that the next reply carries}
-        self._collecting = threading.Lock()  # a trial may end while the files of its checkpoint are read
         self._errors: dict[str, BaseException] = {}
         self._collect_at = inf  # when garbage is collected, by time.monotonic()
         self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
@@ -162,40 +160,41 @@ class Slot:
             self._collect_at = inf
             gc.collect()  # actor handles in reference cycles would keep the actors of finished trials alive
         if state == UNSTOPPABLE and self._trial is not None:
-            outcome = ENDED if self._trial.is_done else STOPPED
-            self._ended.append((self._trial, outcome if self._collect_files(self._trial) else FAILED))
+            self._ended.append((self._trial, ENDED if self._trial.is_done else STOPPED))
             self._trial, state = None, RETIRED
         return self._reply(state)
 
     def _reply(self, state: str) -> Reply:
         """Take the events and files that the driver does not have yet."""
         events: list[Event] = []
+        files: dict[str, Changes] = {}
         while self._ended:
             trial, outcome = self._ended.popleft()
+            try:
+                files |= self._changed_files(trial)
+            except (OSError, MeshError) as error:
+                self._errors.setdefault(trial.request.trial_id, error)
+                outcome = FAILED
             events.append((trial.request.trial_id, trial.take_rows(), outcome))
         running = self._trial
         rows = [] if running is None else running.take_rows()
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
             events.append((running.request.trial_id, rows, None))
-        due = [trial_id for trial_id, _, outcome in events if outcome is not None]
         if running is not None and any(checkpoint_of(row) is not None for row in rows):
-            self._store_files(running)  # an error fails the trial, which must not resume from there without them
-            due.append(running.request.trial_id)
-        with self._collecting if due else nullcontext():
-            return events, state, {trial_id: self._files.pop(trial_id) for trial_id in due if trial_id in self._files}
+            files |= self._changed_files(running)  # an error fails the trial, which must not resume without them
+        return events, state, files
 
-    def _store_files(self, trial: TrialSession) -> None:
-        """Prepare the changes in a trial's directory for the driver."""
+    def _changed_files(self, trial: TrialSession) -> dict[str, Changes]:
+        """Return {the trial's ID: the changes in its directory}, or {} if the driver needs nothing from there."""
         if self._is_shared or not self.sends_files:
-            return
+            return {}
         request = trial.request
         try:
-            with self._collecting:
-                if (changes := host_folder.changes_since(request.directory, trial.sent_files)) is not None:
-                    self._files.setdefault(request.trial_id, []).append(changes)
+            changes = host_folder.changes_since(request.directory, trial.sent_files)
         except (OSError, MeshError) as error:
             error.add_note(f"zmesh.tune: the trial's files are in {request.directory} on the host {self._host}")
             raise
+        return {} if changes is None else {request.trial_id: changes}
 
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial
@@ -286,8 +285,6 @@ class Slot:
                         outcome = FAILED
                 set_session(None)
                 trial.leave_directory()
-                if not self._collect_files(trial):
-                    outcome = FAILED
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, outcome))
                 self._collect_at = min(self._collect_at, time.monotonic() + HEARTBEAT_S)
@@ -295,15 +292,6 @@ class Slot:
             self._finished = threading.current_thread()
         with suppress(TrialStopped):
             self._signals.put(IDLE)
-
-    def _collect_files(self, trial: TrialSession) -> bool:
-        """Call `_store_files` for a trial that has ended. If that fails, record the error and return False."""
-        try:
-            self._store_files(trial)
-        except (OSError, MeshError) as error:
-            self._errors.setdefault(trial.request.trial_id, error)
-            return False
-        return True
 
     def _call_function(self, trial: TrialSession) -> None:
         """Run the function. A trial's changes to its parameters, such as model weights, are private to it."""
