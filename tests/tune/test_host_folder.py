@@ -91,3 +91,12 @@ def test_files_that_vanish_while_they_are_read_are_an_error_only_if_that_never_e
     with pytest.raises(FileNotFoundError):
         host_folder.changes_since(str(tmp_path), {})
     assert [*host_folder.changes_since(str(tmp_path), {}).written] == ["0"]
+
+
+def test_hosts_may_create_several_equal_links(tmp_path):
+    for private in hosts_of(tmp_path):
+        (tmp_path / private.host / "logs").mkdir()
+        for name in "latest", "logs/debug":
+            (tmp_path / private.host / name).symlink_to("run")
+        fetch(private)
+    assert contents(tmp_path / "trial") == {"latest": "run", "logs": False, "logs/debug": "run"}

@@ -149,7 +149,8 @@ def apply(changes: Changes, directory: str, *, sent: Versions | None = None, hos
                     os.makedirs(path)
                 continue
             if stat.S_ISLNK(version.mode):
-                os.symlink(changes.targets[name], source := os.path.join(staging, _SCRATCH))
+                os.makedirs(os.path.dirname(source), exist_ok=True)
+                os.symlink(changes.targets[name], source)
             else:
                 os.chmod(source, stat.S_IMODE(version.mode) | stat.S_IRUSR)
                 os.utime(source, ns=(version.mtime_ns, version.mtime_ns))
