@@ -53,7 +53,6 @@ from zmesh.tune.schedulers import TrialScheduler
 from zmesh.tune.search.searcher import save_state, stateful_searcher
 from zmesh.tune.trainables import TrainableSpec
 from zmesh.util.placement_group import PlacementGroup, remove_placement_group
-from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 HOST_REPLY_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.5  # the longest wait before checking for new hosts and deadlines
@@ -395,7 +394,7 @@ class TuneController:
             self._send_trials(slot, trials)
 
     def _send_trials(self, slot: SlotState, trials: list[Trial]) -> None:
-        earlier_files, slot.private = {}, {}
+        slot.earlier_files, slot.private = {}, {}
         for trial in trials:
             trial.where = slot.process or {}
             trial.local_path = os.path.join(self._db.folder, trial.folder)
@@ -403,7 +402,7 @@ class TuneController:
                 slot.private[trial.trial_id] = host_folder.PrivateDirectory(
                     slot.node, trial.where["hostname"], os.path.join(slot.folder, trial.folder), trial.local_path
                 )
-                earlier_files[trial.trial_id] = host_folder.changes_since(trial.local_path, {})
+                slot.earlier_files[trial.trial_id] = host_folder.changes_since(trial.local_path, {})
             self._notify("on_trial_start", trial)
             if trial.checkpoint is not None:
                 self._notify("on_trial_restore", trial)
@@ -415,15 +414,13 @@ class TuneController:
         slot.worked_s = 0.0
         if self._deadline == inf:
             self._deadline = time.monotonic() + self._budget_s
-        is_local = self._replicas == 1 and (slot.process or {}).get("hostname") == socket.gethostname()
-        requests = [
-            tuple(self._request_for(trial, earlier_files.get(trial.trial_id), is_local=is_local)) for trial in trials
-        ]
-        slot.earlier_files = earlier_files
+        requests = [tuple(self._request_for(slot, trial)) for trial in trials]
         self._calls[slot.actor.run_trials.remote(requests, self._deadline - time.monotonic())] = slot
 
-    def _request_for(self, trial: Trial, files: host_folder.Changes | None, *, is_local: bool) -> TrialRequest:
+    def _request_for(self, slot: SlotState, trial: Trial) -> TrialRequest:
         until = self._study.next_decision_at(trial)
+        files = slot.earlier_files.get(trial.trial_id)
+        is_local = self._replicas == 1 and trial.where.get("hostname") == socket.gethostname()
         checkpoint = trial.checkpoint
         if checkpoint is not None and not (checkpoint.is_lent and is_local):
             checkpoint = checkpoint.shared(self._replicas)
@@ -660,13 +657,9 @@ class TuneController:
 
     def _fetch_last_trial(self, slot: SlotState) -> str:
         """Ask a dead slot's host for the ID of the last trial that it started. Return "" if there is no reply."""
-        on_its_node = NodeAffinitySchedulingStrategy(slot.node, soft=False)
-        read = remote(last_started_trial).options(num_cpus=0, max_retries=0, scheduling_strategy=on_its_node)
-        ref = read.remote(slot.folder, slot.process or {})
         try:
-            return api.get(ref, timeout=HOST_REPLY_TIMEOUT_S)
+            return host_folder.run_on(slot.node, HOST_REPLY_TIMEOUT_S, last_started_trial, slot.folder, slot.process)
         except MeshError:
-            api.cancel(ref)
             return ""
 
     def _enforce_deadlines(self) -> None:

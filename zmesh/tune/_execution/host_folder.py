@@ -123,14 +123,14 @@ def _changes_since(directory: str, known: Versions) -> Changes | None:
     return changes
 
 
-def apply(changes: Changes, directory: str, *, sent: Versions | None = None, host: str = "") -> None:
+def apply(changes: Changes, directory: str, *, sent: Versions | None = None, host: str = "") -> dict[str, str]:
     """Make changes in a directory. No file is replaced until all have arrived.
 
     Args:
         sent: If others write there too, the versions of which `host` has a copy. They are updated.
 
-    Raises:
-        TuneError: Others have changed one of the files too. Theirs stays, and this one gets the host's name.
+    Returns:
+        The new names of the files that others have changed too. Theirs stay, and these get the host's name.
     """
     os.makedirs(directory, exist_ok=True)
     current = {} if sent is None else scan(directory)
@@ -166,12 +166,7 @@ def apply(changes: Changes, directory: str, *, sent: Versions | None = None, hos
     if sent is not None:
         copied = changes.written.keys() - renamed.keys()
         sent.update((name, version) for name, version in scan(directory).items() if name in copied)
-    if renamed:
-        raise TuneError(
-            f"ranks on several hosts have written different contents to {some([*renamed])} in the trial's directory. "
-            f"Those of {host} are now {some([*renamed.values()])}. Let only rank 0 write them, or use a storage_path "
-            "in a shared directory"
-        )
+    return renamed
 
 
 def _remove(path: str, *, is_recursive: bool) -> None:
@@ -254,26 +249,31 @@ class PrivateDirectory:
     returned: Versions = field(default_factory=dict)
 
     def take(self, changes: Changes | None) -> None:
-        """Make the host's changes here. See `apply`."""
+        """Make the host's changes here.
+
+        Raises:
+            TuneError: Others have changed one of the files too. All have arrived nevertheless; see `apply`.
+        """
         if changes is None:
             return
-        returned = dict.fromkeys(changes.deleted, Version(0)) | changes.written
-        try:
-            apply(changes, self.here, sent=self.sent, host=self.host)
-        except TuneError:  # all files have arrived nevertheless
-            self.returned |= returned
-            raise
-        self.returned |= returned
+        renamed = apply(changes, self.here, sent=self.sent, host=self.host)
+        self.returned |= dict.fromkeys(changes.deleted, Version(0)) | changes.written
+        if renamed:
+            raise TuneError(
+                f"ranks on several hosts have written different contents to {some([*renamed])} in the trial's "
+                f"directory. Those of {self.host} are now {some([*renamed.values()])}. Let only rank 0 write them, or "
+                "use a storage_path in a shared directory"
+            )
 
     def rescue(self) -> None:
         """Fetch the remaining files after the trial's processes there have ended, and delete the private directory.
 
         Raises:
             OSError: They cannot be fetched.
-            TuneError: See `apply`.
+            TuneError: See `take`.
         """
         try:
-            self.take(self._run_there(unreturned, self.there, self.returned))
+            self.take(run_on(self.node, RESCUE_TIMEOUT_S, unreturned, self.there, self.returned))
         except TuneError:
             self._discard()
             raise
@@ -283,16 +283,18 @@ class PrivateDirectory:
 
     def _discard(self) -> None:
         with contextlib.suppress(OSError, MeshError):  # only copies are left
-            self._run_there(discard, [self.there])
+            run_on(self.node, RESCUE_TIMEOUT_S, discard, [self.there])
 
-    def _run_there(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        on_node = NodeAffinitySchedulingStrategy(self.node, soft=False)
-        ref = remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=on_node).remote(*arguments)
-        try:
-            return api.get(ref, timeout=RESCUE_TIMEOUT_S)
-        except GetTimeoutError:
-            api.cancel(ref)
-            raise
+
+def run_on(node: str, timeout_s: float, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Run a function once on the host of a trial whose processes have ended, and return its result."""
+    on_node = NodeAffinitySchedulingStrategy(node, soft=False)
+    ref = remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=on_node).remote(*arguments)
+    try:
+        return api.get(ref, timeout=timeout_s)
+    except GetTimeoutError:
+        api.cancel(ref)
+        raise
 
 
 def explain_missing_input(error: BaseException) -> None:
