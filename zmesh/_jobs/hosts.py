@@ -5,7 +5,6 @@ A manager sees its host's own file system, whatever the calling program shares.
 
 import contextlib
 import functools
-import queue
 import threading
 import time
 from collections import deque
@@ -55,21 +54,18 @@ def live_members() -> dict[str, dict[str, Any]]:
 
 def connect(nodes: Iterable[str], get_manager: Callable[[str], Any] = find_manager) -> dict[str, Any]:
     """Return the managers of those hosts that have one and respond, by node ID."""
-    replies: queue.SimpleQueue[tuple[str, Any]] = queue.SimpleQueue()
+    managers: dict[str, Any] = dict.fromkeys(nodes)
 
     def ask_for(node: str) -> None:
-        manager = None
-        try:
-            with contextlib.suppress(MeshError):
-                manager = get_manager(node)
-        finally:
-            replies.put((node, manager))
+        with contextlib.suppress(MeshError):
+            managers[node] = get_manager(node)
 
-    threads = {node: threading.Thread(target=ask_for, args=(node,), daemon=True) for node in nodes}
-    for thread in threads.values():
+    threads = [threading.Thread(target=ask_for, args=(node,), daemon=True) for node in managers]
+    for thread in threads:
         thread.start()
-    found = dict(replies.get() for _ in threads)
-    return {node: found[node] for node in threads if found[node] is not None}
+    for thread in threads:
+        thread.join()
+    return {node: manager for node, manager in managers.items() if manager is not None}
 
 
 def ask[T](

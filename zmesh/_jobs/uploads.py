@@ -50,7 +50,7 @@ def upload(
         else:
             state = SENT
         host_names = [names[node] for node in having]
-        is_named = any(job_files.is_below(path, named) for named in share.named)
+        is_named = share.is_named(path)
         directories.append(Directory(path, state, is_named, () if is_copy_wanted else stamp[1:], host_names))
 
     description = Upload(
