@@ -286,7 +286,7 @@ class PrivateDirectory:
             run_on(self.node, RESCUE_TIMEOUT_S, discard, [self.there])
 
 
-def run_on(node: str, timeout_s: float, function: Callable[..., Any], *arguments: Any) -> Any:
+def run_on[T](node: str, timeout_s: float, function: Callable[..., T], *arguments: Any) -> T:
     """Run a function once on the host of a trial whose processes have ended, and return its result."""
     on_node = NodeAffinitySchedulingStrategy(node, soft=False)
     ref = remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=on_node).remote(*arguments)
