@@ -35,6 +35,7 @@ class Settings:
         inherits: Whether the workers get the variables of modules, as with `fork`.
         given: Variables of installed modules that they get too; see `module_state.Recorder`.
         has_script: Whether their initializer imports the script, as under `zmesh launch`.
+        repeats_script: Whether they import it as spawned processes do; see actors/script_top.py.
         numbers: Those for the names of its workers.
         awaits_calls, awaits_workers: Whether the program's exit waits for the calls, and for the workers to exit.
         is_interruptible: Whether the owner of the pool interrupts its calls, also while the program goes on.
@@ -57,6 +58,7 @@ class Settings:
         self.inherits = getattr(context, "get_start_method", lambda allow_none: "fork")(allow_none=False) == "fork"
         self.given: dict[str, dict[str, Any]] = getattr(context, "zmesh_variables", {})
         self.has_script: bool = getattr(context, "zmesh_has_script", False)
+        self.repeats_script = not self.inherits and hasattr(context, "Pool")  # the contexts of `zmesh launch` lack that
         self.numbers: Iterator[int] = getattr(context, "zmesh_numbers", worker_numbers)
         self.awaits_calls = self.awaits_workers = True
         self.is_interruptible = False

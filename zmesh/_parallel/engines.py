@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import multiprocessing
 import os
 import threading
 import weakref
@@ -214,6 +215,8 @@ class Engines:
         return self._actors
 
     def _check_open(self) -> None:
+        if getattr(multiprocessing.current_process(), "_inheriting", False):
+            raise RuntimeError("a worker that is importing the script cannot start a pool")
         if self.is_closed:
             raise RuntimeError("cannot schedule new futures after shutdown")
 

@@ -115,6 +115,7 @@ class MeshBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
             spawn = multiprocessing.get_context("spawn")  # loky's workers are not forked either
             self._workers = Executor(workers, spawn, initializer, initargs, options=options)
             self._workers._settings.replaces_leaking = True  # as loky does
+            self._workers._settings.repeats_script = False
         return count
 
     def start_call(self) -> None:

@@ -227,6 +227,43 @@ with Executor(1, multiprocessing.get_context("{method}")) as executor: print(exe
     assert run("zmesh", script, state="RATE = 1\ndef read(): return RATE") == ("2\n" if method == "fork" else "1\n", "")
 
 
+SPAWNING = """
+import dataclasses, decimal, logging, multiprocessing, os, sys, numpy, state, zmesh
+from concurrent.futures import ProcessPoolExecutor
+logging.basicConfig(filename="log", level="INFO", format="%(message)s")
+state.RATE, decimal.getcontext().prec = 2, 4
+os.makedirs("out", exist_ok=True)
+@dataclasses.dataclass
+class Point: x: int
+state.PLUGINS["point"] = lambda: Point(state.RATE)
+def job(point):
+    logging.info("job")
+    return point, state.PLUGINS["point"](), str(1 / decimal.Decimal(3))
+{top}
+def main():
+    state.RATE = 3
+    kind = zmesh.Executor if sys.argv[1] == "zmesh" else ProcessPoolExecutor
+    with kind(1, multiprocessing.get_context({method!r})) as pool:
+        print(pool.submit(job, Point(2)).result()[1:])
+    with open("log", "r+") as log: print(log.read(), log.truncate(0))
+{last}
+if __name__ == "__main__": main()
+"""
+
+
+@pytest.mark.parametrize(("method", "top"), [("spawn", ""), ("forkserver", "if sys.argv[1] == 'zmesh': zmesh.init()")])
+def test_spawned_workers_repeat_the_top_of_a_guarded_script(tmp_path, method, top):
+    def run(mode, last=""):
+        (tmp_path / "main.py").write_text(SPAWNING.format(method=method, top=top, last=last))
+        command = [sys.executable, "main.py", mode]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False)
+
+    (tmp_path / "state.py").write_text("RATE, PLUGINS = 1, {}")
+    ours, theirs = run("zmesh"), run("standard")
+    assert (ours.stdout, ours.stderr) == (theirs.stdout, "") == ("(Point(x=2), '0.3333')\njob\n 0\n", "")
+    assert "Move this step under" in run("zmesh", "main()").stderr
+
+
 @pytest.mark.parametrize("pool", ["Pool", "Executor"])
 def test_an_import_prints_and_logs_once_as_with_forked_workers(run, pool):
     module = """

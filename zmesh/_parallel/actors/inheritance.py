@@ -9,7 +9,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._parallel import memmaps
-from zmesh._parallel.actors import worker
+from zmesh._parallel.actors import script_top, worker
 from zmesh._parallel.calls import Settings
 from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.session import get_current
@@ -31,6 +31,7 @@ class Inheritance:
         self._given, self._numbers = settings.given, settings.numbers
         self._pool, self._initial, self._is_forked = pool, initial, settings.inherits
         self._authkey = bytes(process.current_process().authkey)
+        self._script = script_top.of_program() if settings.repeats_script else None
         self._lock = threading.RLock()
         self._state = b""
         # The pickles of modules and of large variables, which become refs when the first worker starts. A worker
@@ -78,7 +79,9 @@ class Inheritance:
                         self._stored[index] = str(error)  # a worker that needs the value reports this
             number = next(self._numbers)
             stored, refs = tuple(self._stored), tuple(self._refs)
-            inherited = worker.Inherited(self._state, stored, refs, number, self._authkey, self._is_forked)
+            inherited = worker.Inherited(
+                self._state, stored, refs, number, self._authkey, self._is_forked, self._script
+            )
         return inherited, self._initial
 
     def clear(self) -> None:

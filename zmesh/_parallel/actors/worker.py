@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from zmesh._api import functions as api
 from zmesh._api.internal import node_info
 from zmesh._base.own_work import own_work
+from zmesh._parallel.actors.script_top import ScriptTop
 from zmesh._parallel.callables import Rest, Restorer
 from zmesh._parallel.calls import become_worker
 from zmesh._runtime.program import library_settings, warning_filters
@@ -45,6 +46,7 @@ class Inherited(NamedTuple):
     number: int
     authkey: bytes
     is_forked: bool
+    script: ScriptTop | None
 
     def fetch(self, wanted: list[bytes | int]) -> list[bytes]:
         """Return these pickles, given either themselves or their indexes in `stored`."""
@@ -61,6 +63,8 @@ class Inherited(NamedTuple):
             from zmesh._runtime.worker import exit_handlers
 
             exit_handlers.runs_native_handlers = True
+        if self.script is not None:
+            self.script.run()
         if not self.state:
             return contextlib.nullcontext
         filters, settings, modules, home, repeated = pickle.loads(self.state)
