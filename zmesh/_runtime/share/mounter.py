@@ -229,7 +229,6 @@ class Mounter:
             files=files,
             order=order,
             inputs=inputs,
-            owner=(os.getuid(), os.getgid()),
             mount_point=os.fsencode(place),
             moved=encoded,
         )

@@ -25,7 +25,6 @@ from zmesh._runtime.share.protocol import END, NOW, RECORD, WRITE, Attributes, E
 # The kernel looks up the name of a file at each use, so this concerns only the directories on the way to a file.
 # Requests carry paths and inodes, so the export notices if such a directory has gone.
 DIRECTORY_NAME_S = 1
-_FOREVER_S = 1 << 30
 
 
 @dataclass(slots=True)
@@ -39,7 +38,6 @@ class Names:
     """The directories of one mount.
 
     Args:
-        owner: The user and group that appear to own all files.
         mount_point: Where this host has mounted the whole file system.
         moved: Where this host has mounted each shared directory, if not at its own path.
     """
@@ -55,7 +53,6 @@ class Names:
         files: Files,
         order: Ordering,
         inputs: Inputs,
-        owner: tuple[int, int],
         mount_point: bytes,
         moved: dict[bytes, bytes],
     ) -> None:
@@ -67,7 +64,6 @@ class Names:
         self._files = files
         self._order = order
         self._inputs = inputs
-        self._owner = owner
         self._mount_point = mount_point
         self._moved = moved
         self._pages: dict[int, _Page] = {}  # of the open directories, by handle
@@ -91,7 +87,7 @@ class Names:
         return self._entry(node)
 
     def _entry(self, node: Node) -> bytes:
-        return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.shown, self._owner)
+        return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.shown)
 
     def _adopt(self, node: Node, fields: list[Any]) -> None:
         if not node.is_at(attributes := Attributes(*fields)):
@@ -102,7 +98,7 @@ class Names:
         """Find a name in a directory."""
         name = request.body[:-1]
         if (node := parent.children.get(name)) is not None and node.is_fixed:
-            return fuse.entry_body(node.number, _FOREVER_S, node.attributes, self._owner)
+            return fuse.entry_body(node.number, fuse.FOREVER_S, node.attributes)
         if not parent.is_exported:
             raise _not_shared(errno.ENOENT, parent.path(name))
         node = await self._find(parent, name, self._files.workers.of(request.thread))
@@ -113,7 +109,7 @@ class Names:
 
     def _lasting_entry(self, node: Node) -> bytes:
         node.revoke = self._revoke
-        return fuse.entry_body(node.number, 0, node.shown, self._owner, int(KERNEL_S * 1e9))
+        return fuse.entry_body(node.number, 0, node.shown, int(KERNEL_S * 1e9))
 
     async def _find(self, parent: Node, name: bytes, worker: Worker) -> Node:
         """If another directory has replaced the parent, the kernel must resolve the path again.
@@ -154,8 +150,8 @@ class Names:
             await self._check(node, self._files.workers.of(request.thread))
         if node.files and node.writes != node.confirmed_writes:  # opening a file for appending examines it twice
             node.revoke = self._revoke
-            return fuse.attributes_body(node.shown, self._owner, int(KERNEL_S * 1e9))
-        return fuse.attributes_body(node.shown, self._owner)
+            return fuse.attributes_body(node.shown, int(KERNEL_S * 1e9))
+        return fuse.attributes_body(node.shown)
 
     async def _check(self, node: Node, worker: Worker) -> None:
         """Make attributes current. Estimates will do for a file that was just opened, as `open` examines each."""
@@ -181,7 +177,7 @@ class Names:
     async def setattr(self, node: Node, request: Request) -> bytes:
         """Change the size, mode or times."""
         valid, handle, size, atime, mtime, atime_ns, mtime_ns, mode, uid, gid = request.fields("=I4xQQ8xqq8xII4xI4xII")
-        if (valid & fuse.SET_UID and uid != self._owner[0]) or (valid & fuse.SET_GID and gid != self._owner[1]):
+        if (valid & fuse.SET_UID and uid != fuse.OWNER[0]) or (valid & fuse.SET_GID and gid != fuse.OWNER[1]):
             raise error_of(errno.EPERM)
         changes = [
             size if valid & fuse.SET_SIZE else None,
@@ -191,13 +187,13 @@ class Names:
         ]
         worker = self._files.workers.of(request.thread)
         if changes == [None] * len(changes):
-            return fuse.attributes_body(node.shown, self._owner)
+            return fuse.attributes_body(node.shown)
         sequence = await self._admit(request, node if valid & fuse.SET_SIZE else None)
         listing = self._listings.of(node.parent or node)
         # Setting the times waits, since `mv` does that before it deletes its source, perhaps on another disk.
         if changes == [None, mode, None, None] and listing.has_modes and self._is_private(node, worker):
             self._chmod_late(node, worker, mode)
-            return fuse.attributes_body(node.shown, self._owner)
+            return fuse.attributes_body(node.shown)
         if valid & fuse.SET_HANDLE and handle in node.files:
             node.files[handle].attach(self._calls)
         target = handle if valid & fuse.SET_HANDLE else node.place() if valid & fuse.SET_SIZE else _target(node)
@@ -210,7 +206,7 @@ class Names:
             self._listings.outdate()
         if valid & fuse.SET_SIZE and node.twin is not None:
             node.twin.truncate(size)
-        return fuse.attributes_body(node.shown, self._owner)
+        return fuse.attributes_body(node.shown)
 
     @staticmethod
     def _is_private(node: Node, worker: Worker) -> bool:
@@ -299,7 +295,7 @@ class Names:
             return await self._add_name(request, parent, name, "mknod", parent.place(name), mode)
         node, opened = await self._files.create(parent, name, os.O_WRONLY | os.O_EXCL, mode, request)
         self._files.close(node, *struct.unpack_from("=Q", opened))
-        return fuse.entry_body(node.number, 0, node.attributes, self._owner)
+        return fuse.entry_body(node.number, 0, node.attributes)
 
     async def remove(self, parent: Node, request: Request) -> None:
         """Handle UNLINK and RMDIR."""
