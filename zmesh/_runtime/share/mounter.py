@@ -25,13 +25,10 @@ from zmesh._runtime.share.mount.device import Device
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.filesystem import FileSystem
 from zmesh._runtime.share.mount.host import Supervisor
-from zmesh._runtime.share.mount.inputs import Inputs
 from zmesh._runtime.share.mount.listings import Listings
-from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
 from zmesh._runtime.share.mount.nodes import STATUS_FILE, Nodes
-from zmesh._runtime.share.mount.order import Ordering
-from zmesh._runtime.share.mount.packs import Packs
+from zmesh._runtime.share.mount.parts import Parts
 from zmesh._runtime.share.mount.workers import Workers
 from zmesh._runtime.share.settings import Order, Share, View, is_below
 from zmesh._runtime.share.zones import Zone, Zones
@@ -201,42 +198,15 @@ class Mounter:
         fenced = [*zones.fence.temporary, *(path for path, zone in zones.zones.items() if zone is Zone.FENCED)]
         fenced = [path for path in fenced if not any(is_below(path, root) for root in roots)]
         nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points), map(os.fsencode, fenced))
-        node, order = Supervisor(self._control, self._lanes, self._origin), Ordering(calls, device)
-        listings, packs = self._listings, Packs(calls, self._blocks, self._listings)
-        nodes.on_forgotten = listings.forgotten
-        inputs, locks = Inputs(node), Locks(calls, device, node, order, listings)
-        self._workers = workers = Workers(calls, device, node, order, listings)
-        files = Files(
-            calls,
-            device,
-            self._cache,
-            blocks=self._blocks,
-            listings=listings,
-            packs=packs,
-            nodes=nodes,
-            workers=workers,
-            order=order,
-            inputs=inputs,
-            locks=locks,
-        )
-        encoded = {os.fsencode(there): os.fsencode(here) for there, here in (moved or {}).items()}
-        names = Names(
-            calls,
-            device,
-            nodes=nodes,
-            listings=listings,
-            packs=packs,
-            files=files,
-            order=order,
-            inputs=inputs,
-            mount_point=os.fsencode(place),
-            moved=encoded,
-        )
+        nodes.on_forgotten = self._listings.forgotten
+        supervisor = Supervisor(self._control, self._lanes, self._origin)
+        parts = Parts(calls, device, supervisor, self._blocks, self._listings, nodes)
+        self._workers = parts.workers
+        files = Files(parts, self._cache)
+        names = Names(parts, files, place, moved or {})
         covers = Covers(zones, place, self._readers, self._cleanup)
         fenced_nodes = FencedNodes(calls, nodes, zones, covers, place if moved is None else "")
-        file_system = FileSystem(
-            calls, device, node, nodes=nodes, names=names, files=files, locks=locks, fenced=fenced_nodes
-        )
+        file_system = FileSystem(parts, names, files, fenced_nodes)
 
         def read() -> None:
             calls.now = monotonic()

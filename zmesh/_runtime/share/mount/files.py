@@ -14,19 +14,12 @@ from collections import deque
 
 from zmesh._runtime.share import protocol
 from zmesh._runtime.share.mount import fuse
-from zmesh._runtime.share.mount.blocks import Blocks
 from zmesh._runtime.share.mount.cache import BlockCache
-from zmesh._runtime.share.mount.calls import Calls, Future
-from zmesh._runtime.share.mount.device import Device
+from zmesh._runtime.share.mount.calls import Future
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.inputs import Inputs
-from zmesh._runtime.share.mount.listings import Listings
-from zmesh._runtime.share.mount.locks import Locks
-from zmesh._runtime.share.mount.nodes import Nodes
-from zmesh._runtime.share.mount.order import Ordering, fail
-from zmesh._runtime.share.mount.packs import Packs
+from zmesh._runtime.share.mount.order import fail
+from zmesh._runtime.share.mount.parts import Parts
 from zmesh._runtime.share.mount.records import Contents, File, Node, Worker
-from zmesh._runtime.share.mount.workers import Workers
 from zmesh._runtime.share.protocol import (
     APPEND,
     BLOCK_BYTES,
@@ -52,32 +45,18 @@ _FLAGS = {os.O_APPEND: APPEND, os.O_CREAT: CREATE, os.O_EXCL: EXCLUSIVE, os.O_TR
 class Files:
     """The open files of one mount."""
 
-    def __init__(
-        self,
-        calls: Calls,
-        kernel: Device,
-        cache: BlockCache,
-        *,
-        blocks: Blocks,
-        listings: Listings,
-        packs: Packs,
-        nodes: Nodes,
-        workers: Workers,
-        order: Ordering,
-        inputs: Inputs,
-        locks: Locks,
-    ) -> None:
-        self._calls = calls
-        self._kernel = kernel
+    def __init__(self, parts: Parts, cache: BlockCache) -> None:
+        self._calls = parts.calls
+        self._kernel = parts.kernel
+        self._blocks = parts.blocks
+        self._listings = parts.listings
+        self._packs = parts.packs
+        self._nodes = parts.nodes
+        self._workers = parts.workers
+        self._order = parts.order
+        self._inputs = parts.inputs
+        self._locks = parts.locks
         self._cache = cache
-        self._blocks = blocks
-        self._listings = listings
-        self._packs = packs
-        self._nodes = nodes
-        self.workers = workers
-        self._order = order
-        self._inputs = inputs
-        self._locks = locks
         self.handles = itertools.count(1)
         self._unattached: dict[int, File] = {}  # by handle; see `File.attach`
         self._attach_timer = 0
@@ -90,9 +69,9 @@ class Files:
         """Open a file, if possible without waiting for the export."""
         flags, handle, thread = _portable(*request.fields("=I")), next(self.handles), request.thread
         if node is self._nodes.status:
-            self.workers.add(handle, thread)
+            self._workers.add(handle, thread)
             return fuse.open_body(handle, fuse.DIRECT_IO)
-        worker, sequence, directory = self.workers.of(thread), 0, node.parent
+        worker, sequence, directory = self._workers.of(thread), 0, node.parent
         if flags != WRITE | APPEND and node.creation is not None:
             self._calls.hurry()
             await node.creation
@@ -198,7 +177,7 @@ class Files:
 
         The kernel locks the directory meanwhile, so this waits only if the outcome is in doubt.
         """
-        flags, handle, worker = _portable(flags | os.O_CREAT), next(self.handles), self.workers.of(request.thread)
+        flags, handle, worker = _portable(flags | os.O_CREAT), next(self.handles), self._workers.of(request.thread)
         ignores_contents = flags & WRITE and (flags & TRUNCATE or not flags & READ) and not flags & EXCLUSIVE
         is_late = ignores_contents and mode & 0o200 and await self._listings.may_write(parent, name, worker)
         await self._await_window()
@@ -290,7 +269,7 @@ class Files:
     def close(self, node: Node, handle: int) -> None:
         """Forget a handle."""
         if node is self._nodes.status:
-            self.workers.remove(handle)
+            self._workers.remove(handle)
             return
         file = node.files.pop(handle)
         del file.worker.files[handle]
@@ -316,7 +295,7 @@ class Files:
         """Read a range. It is short only at the end of the file."""
         handle, offset, size, flags = request.fields("=QQII")
         if node is self._nodes.status:
-            return await self.workers.read_status(node, handle, offset, request.thread)
+            return await self._workers.read_status(node, handle, offset, request.thread)
         file = node.files[handle]
         is_direct = file.is_direct and bool(flags & fuse.FOR_CALLER)  # or it is a page fault
         if node.twin is not None and not is_direct:

@@ -6,14 +6,11 @@ from collections.abc import Iterable
 
 from zmesh._runtime.share.fenced_nodes import FencedNodes, Handler
 from zmesh._runtime.share.mount import fuse
-from zmesh._runtime.share.mount.calls import Calls, start
-from zmesh._runtime.share.mount.device import Device
+from zmesh._runtime.share.mount.calls import start
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.host import Supervisor
-from zmesh._runtime.share.mount.locks import Locks
 from zmesh._runtime.share.mount.names import Names
-from zmesh._runtime.share.mount.nodes import Nodes
+from zmesh._runtime.share.mount.parts import Parts
 from zmesh._runtime.share.protocol import LEASE_S, ExplainedError
 
 DEATH_CHECK_S = 0.25
@@ -28,27 +25,17 @@ _GIVE_HANDLES = (fuse.OPEN, fuse.CREATE)
 class FileSystem:
     """One mount."""
 
-    def __init__(
-        self,
-        calls: Calls,
-        kernel: Device,
-        supervisor: Supervisor,
-        *,
-        nodes: Nodes,
-        names: Names,
-        files: Files,
-        locks: Locks,
-        fenced: FencedNodes,
-    ) -> None:
+    def __init__(self, parts: Parts, names: Names, files: Files, fenced: FencedNodes) -> None:
         self._fenced = fenced
-        self._calls = calls
-        self._kernel = kernel
-        self._supervisor = supervisor
+        self._calls = parts.calls
+        self._kernel = parts.kernel
+        self._supervisor = parts.supervisor
+        self._workers = parts.workers
         self._reported: set[int] = set()  # the workers that the node knows to be waiting
-        files.workers.waiting = lambda counts_reads: self._workers_of(
+        self._workers.waiting = lambda counts_reads: self._workers_of(
             request for request in self._waiting.values() if counts_reads or request.opcode != fuse.READ
         )
-        self._nodes = nodes
+        self._nodes = parts.nodes
         self._files = files
         self._waiting: dict[int, Request] = {}
         self._timer = 0
@@ -77,9 +64,9 @@ class FileSystem:
             fuse.FLUSH: files.flush,
             fuse.FSYNC: files.fsync,
             fuse.RELEASE: files.release,
-            fuse.GETLK: locks.getlk,
-            fuse.SETLK: locks.setlk,
-            fuse.SETLKW: locks.setlkw,
+            fuse.GETLK: parts.locks.getlk,
+            fuse.SETLK: parts.locks.setlk,
+            fuse.SETLKW: parts.locks.setlkw,
         }
 
     def handle(self, request: Request) -> None:
@@ -110,12 +97,12 @@ class FileSystem:
             if node.refusal is not None and request.opcode not in _EXAMINE:
                 raise node.refusal.with_traceback(None)
             body = await (self._fenced.handler(node, request) or self._handlers[request.opcode])(node, request) or b""
-            if request.opcode in _PUBLISHED and node.is_exported and self._files.workers.of(request.thread).is_actor:
+            if request.opcode in _PUBLISHED and node.is_exported and self._workers.of(request.thread).is_actor:
                 await self._calls.call("publish")
         except OSError as error:
             number = error.errno or errno.EIO
             if isinstance(error, ExplainedError):
-                self._files.workers.of(request.thread).note(error)
+                self._workers.of(request.thread).note(error)
             if number == errno.ESTALE or (number in _SURPRISES and request.opcode != fuse.LOOKUP):
                 self._distrust(request)
         except KeyError:  # its process was killed while it waited, and the handle has been closed
@@ -130,7 +117,7 @@ class FileSystem:
 
     def _distrust(self, request: Request) -> None:
         """The cache has misled the kernel. That tries an `open` only once more, so the next lookups must be exact."""
-        worker = self._files.workers.of(request.thread)
+        worker = self._workers.of(request.thread)
         worker.outdated_s = self._calls.moment()
         if request.opcode in (fuse.OPEN, fuse.SETATTR):
             worker.is_exact_until_s = self._calls.now + LEASE_S

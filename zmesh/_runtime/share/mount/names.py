@@ -10,15 +10,12 @@ from typing import Any
 from zmesh._base.dataclass import dataclass, field
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.share.mount import fuse
-from zmesh._runtime.share.mount.calls import Calls, Future
-from zmesh._runtime.share.mount.device import Device
+from zmesh._runtime.share.mount.calls import Future
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
-from zmesh._runtime.share.mount.inputs import Inputs
-from zmesh._runtime.share.mount.listings import KERNEL_S, Entry, Listing, Listings
-from zmesh._runtime.share.mount.nodes import Nodes
-from zmesh._runtime.share.mount.order import Ordering, end_sequence
-from zmesh._runtime.share.mount.packs import Packs
+from zmesh._runtime.share.mount.listings import KERNEL_S, Entry, Listing
+from zmesh._runtime.share.mount.order import end_sequence
+from zmesh._runtime.share.mount.parts import Parts
 from zmesh._runtime.share.mount.records import Node, Worker
 from zmesh._runtime.share.protocol import END, NOW, RECORD, WRITE, Attributes, ExplainedError, error_of, is_below, shown
 
@@ -42,42 +39,30 @@ class Names:
         moved: Where this host has mounted each shared directory, if not at its own path.
     """
 
-    def __init__(
-        self,
-        calls: Calls,
-        kernel: Device,
-        *,
-        nodes: Nodes,
-        listings: Listings,
-        packs: Packs,
-        files: Files,
-        order: Ordering,
-        inputs: Inputs,
-        mount_point: bytes,
-        moved: dict[bytes, bytes],
-    ) -> None:
-        self._calls = calls
-        self._kernel = kernel
-        self._nodes = nodes
-        self._listings = listings
-        self._packs = packs
+    def __init__(self, parts: Parts, files: Files, mount_point: str, moved: dict[str, str]) -> None:
+        self._calls = parts.calls
+        self._kernel = parts.kernel
+        self._nodes = parts.nodes
+        self._listings = parts.listings
+        self._packs = parts.packs
+        self._workers = parts.workers
+        self._order = parts.order
+        self._inputs = parts.inputs
         self._files = files
-        self._order = order
-        self._inputs = inputs
-        self._mount_point = mount_point
-        self._moved = moved
+        self._mount_point = os.fsencode(mount_point)
+        self._moved = {os.fsencode(there): os.fsencode(here) for there, here in moved.items()}
         self._pages: dict[int, _Page] = {}  # of the open directories, by handle
 
     async def _admit(self, request: Request, *changed: Node | None) -> int:
         """Prepare a change, which may affect the contents or names of some nodes; see `Ordering.admit`."""
-        worker = self._files.workers.of(request.thread)
+        worker = self._workers.of(request.thread)
         for node in filter(None, changed):
             await self._inputs.changing(worker, node, request.thread)
         return await self._order.admit(worker, self._nodes[request.node])
 
     async def _add_name(self, request: Request, parent: Node, name: bytes, operation: str, *arguments: object) -> bytes:
         """Create a name. That may serve as a lock, so the worker then sees all earlier changes."""
-        worker = self._files.workers.of(request.thread)
+        worker = self._workers.of(request.thread)
         reply = self._calls.call(operation, await self._admit(request), *arguments)
         self._listings.outdate_for(worker)
         node = self._nodes.found(parent, name, Attributes(*await reply), reply.asked_s, is_new=True)
@@ -101,7 +86,7 @@ class Names:
             return fuse.entry_body(node.number, fuse.FOREVER_S, node.attributes)
         if not parent.is_exported:
             raise _not_shared(errno.ENOENT, parent.path(name))
-        node = await self._find(parent, name, self._files.workers.of(request.thread))
+        node = await self._find(parent, name, self._workers.of(request.thread))
         is_changing = node.writes != node.confirmed_writes or any(file.flags & WRITE for file in node.files.values())
         if node.is_directory or is_changing or not node.attributes.inode:
             return self._entry(node)
@@ -147,7 +132,7 @@ class Names:
     async def getattr(self, node: Node, request: Request) -> bytes:
         """Return the attributes."""
         if node.is_exported:
-            await self._check(node, self._files.workers.of(request.thread))
+            await self._check(node, self._workers.of(request.thread))
         if node.files and node.writes != node.confirmed_writes:  # opening a file for appending examines it twice
             node.revoke = self._revoke
             return fuse.attributes_body(node.shown, int(KERNEL_S * 1e9))
@@ -185,7 +170,7 @@ class Names:
             _time_to_set(valid & fuse.SET_ATIME, valid & fuse.ATIME_NOW, atime * 10**9 + atime_ns),
             _time_to_set(valid & fuse.SET_MTIME, valid & fuse.MTIME_NOW, mtime * 10**9 + mtime_ns),
         ]
-        worker = self._files.workers.of(request.thread)
+        worker = self._workers.of(request.thread)
         if changes == [None] * len(changes):
             return fuse.attributes_body(node.shown)
         sequence = await self._admit(request, node if valid & fuse.SET_SIZE else None)
@@ -232,7 +217,7 @@ class Names:
         if not node.is_exported:
             return
         if not wanted & os.W_OK and (node.is_directory or not wanted & os.X_OK):
-            await self._check(node, self._files.workers.of(request.thread))
+            await self._check(node, self._workers.of(request.thread))
             if node.attributes.is_own and node.attributes.mode >> 6 & wanted == wanted:
                 return
         await self._calls.call("access", node.place(), wanted)
@@ -245,7 +230,7 @@ class Names:
 
     async def readlink(self, node: Node, request: Request) -> bytes:
         """Return the target of a symbolic link. One that leaves the shared directories is followed to a stand-in."""
-        horizon_s = self._listings.horizon(self._files.workers.of(request.thread))
+        horizon_s = self._listings.horizon(self._workers.of(request.thread))
         if node.link is None or node.link.asked_s <= horizon_s or node.link.error is not None:
             node.link = self._calls.call("readlink", node.place())
         target, note, outside, is_fenced = await node.link
@@ -300,7 +285,7 @@ class Names:
     async def remove(self, parent: Node, request: Request) -> None:
         """Handle UNLINK and RMDIR."""
         (name,) = request.names()
-        node, worker = parent.children.get(name), self._files.workers.of(request.thread)
+        node, worker = parent.children.get(name), self._workers.of(request.thread)
         arguments = _movable(parent, name), request.opcode == fuse.RMDIR
         self._attach(node)
         try:
@@ -331,7 +316,7 @@ class Names:
         """Rename a file or directory. That may serve as a lock, unless the task itself has created the file."""
         new_parent, (old, new) = self._nodes[request.fields("=Q")[0]], request.names(8)
         node, replaced = parent.children.get(old), new_parent.children.get(new)
-        worker, listings = self._files.workers.of(request.thread), self._listings
+        worker, listings = self._workers.of(request.thread), self._listings
         is_late = node is not None and self._is_private(node, worker) and parent is new_parent
         is_late = (
             is_late
@@ -360,7 +345,7 @@ class Names:
 
     async def opendir(self, node: Node, request: Request) -> bytes:
         """Open a directory."""
-        worker = self._files.workers.of(request.thread)
+        worker = self._workers.of(request.thread)
         if node.is_exported and not await self._listings.current(node, worker, at_any_cost=True):
             status = self._calls.call("stat", node.place())
             permission = self._calls.call("access", node.place(), os.R_OK)
@@ -377,7 +362,7 @@ class Names:
             raise _not_shared(errno.EACCES, node.path())
         page = self._pages.get(handle)
         if page is None or not position or position < page.start:
-            listing = await self._listings.current(node, self._files.workers.of(request.thread), at_any_cost=True)
+            listing = await self._listings.current(node, self._workers.of(request.thread), at_any_cost=True)
             page = self._pages[handle] = await self._page_of(node, listing) if listing else _Page()
         while position >= (end := page.start + len(page.entries)) and not page.is_last:
             page.entries, page.is_last = await self._calls.call(
