@@ -68,7 +68,7 @@ class WorkerFiles:
         """Prepare what a function with these options needs on another host than its program's. Blocks."""
         if self._share is not None and shared.view.limit and not self._layouts:
             shared.guard(self._share, shared.view.lacking, shared.view.limit)
-        if not self._program.elsewhere or "code" not in options:
+        if "code" not in options:
             return
         if self._share is not None:
             self._enter_snapshot(self._share, options)
@@ -87,7 +87,7 @@ class WorkerFiles:
     def _enter_snapshot(self, share: Share, options: Mapping[str, Any]) -> None:
         cwd, has_working_dir = self._program.cwd, "working_dir" in options.get("env", ())
         roots = self._unmounted_roots(share)
-        lacks_cwd = share.is_fenced and not (has_working_dir or share.contains(cwd)) and self._lacks(share, roots)
+        lacks_cwd = share.fence and not (has_working_dir or share.contains(cwd)) and self._lacks(share, roots)
         if not (roots or lacks_cwd):
             return
         shared.guard(share, roots or shared.view.lacking, self._limit, self._snapshots_root)

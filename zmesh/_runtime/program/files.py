@@ -68,7 +68,10 @@ class ProgramFiles:
     def __init__(self) -> None:
         # Identifies the file system that this process sees. It is read once, and inherited by forked workers.
         self._files = _system.file_view_id()
-        self._context: dict[str, Any] = {}
+        self.cwd = ""  # the driver's working directory
+        self.cwd_inode = -1  # its inode number on the driver's host
+        self._import_path: list[str] = []  # the driver's
+        self._owners: dict[str, int] = {}  # of those directories, on the driver's host
         self._added: list[str] = []  # paths that were added to sys.path
         self.code: Code | None = None
         self._own_python_path = os.environ.get("PYTHONPATH", "")
@@ -87,9 +90,9 @@ class ProgramFiles:
         Args:
             context: what `program_context` returned in the driver.
         """
-        owners = {os.fsdecode(path): owner for path, owner in context.get("owners", {}).items()}
-        paths = [*map(os.fsdecode, context["sys_path"])]
-        self._context = context | {"cwd": os.fsdecode(context["cwd"]), "sys_path": paths, "owners": owners}
+        self.cwd, self.cwd_inode = os.fsdecode(context["cwd"]), context.get("cwd_inode", -1)
+        self._import_path = [*map(os.fsdecode, context["sys_path"])]
+        self._owners = {os.fsdecode(path): owner for path, owner in context.get("owners", {}).items()}
         self.elsewhere = not self.is_local(context)
         os.umask(context.get("umask", 0o077))
         state.take_over(context, elsewhere=self.elsewhere)
@@ -100,16 +103,6 @@ class ProgramFiles:
         self._set_import_path()
         ray_mode.take_over(context)
         self.restore_directory()
-
-    @property
-    def cwd(self) -> str:
-        """The driver's working directory."""
-        return str(self._context["cwd"])
-
-    @property
-    def cwd_inode(self) -> int:
-        """Its inode number on the driver's host."""
-        return int(self._context["cwd_inode"])
 
     def use_code(self, unpacked: str, index: bytes) -> None:
         """Import the program's modules from an archive. See `Code.use`."""
@@ -134,7 +127,7 @@ class ProgramFiles:
         first: list[str] = []
         last: list[str] = []
         is_editable = False  # whether the entries follow the installed packages
-        for path in self._context["sys_path"]:
+        for path in self._import_path:
             is_editable = is_editable or is_installed(f"{path}/")
             if re.search(_INTERPRETER_PATH, path):
                 is_wanted = is_installed(f"{path}/") or not prefers_own
@@ -156,7 +149,7 @@ class ProgramFiles:
         self._python_path = original, replaced
 
     def _python_path_entry(self, entry: str) -> str | None:
-        if (path := os.path.normpath(entry)) not in self._context["sys_path"] or path in sys.path:
+        if (path := os.path.normpath(entry)) not in self._import_path or path in sys.path:
             return entry
         if shared.contains(here := shared.locate(path)):
             return here
@@ -178,7 +171,7 @@ class ProgramFiles:
 
     def restore_directory(self) -> None:
         """Change to the driver's working directory."""
-        cwd = self._context["cwd"]
+        cwd = self.cwd
         if shared.contains(shared.locate(cwd)) or cwd in shared.substitutes:
             cwd = shared.working_directory(cwd)
         elif not (self._may_use(cwd) or shared.refuses_in_mount(cwd)):
@@ -192,7 +185,7 @@ class ProgramFiles:
             return True
         if shared.is_scaffold(path) or shared.locate(path) != path:
             return False
-        return is_trusted(path, self._context.get("owners", {}).get(path, -1))
+        return is_trusted(path, self._owners.get(path, -1))
 
 
 def is_trusted(path: str, owner: int) -> bool:

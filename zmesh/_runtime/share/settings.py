@@ -64,11 +64,6 @@ class Share(NamedTuple):
     interpreter: str = ""  # the program's `sys.executable`
     fence: Sequence[Any] = ()  # the fields of its Fence, if it has one
 
-    @property
-    def is_fenced(self) -> bool:
-        """Whether tasks fail if they reach for the user's other files."""
-        return bool(self.fence)
-
     def contains(self, path: str) -> bool:
         """Return whether a path is in a shared directory."""
         return any(is_below(path, top) for top in (*self.roots, *self.aliases))
