@@ -39,8 +39,8 @@ def test_a_path_is_equal_or_omitted_and_changes_are_noticed(tmp_path, monkeypatc
     grow(project, draw, 2)
     (project / ".gitignore").write_text("ignored")
     snapshotter, top, layout = take(tmp_path, project)
-    assert sum(map(os.path.getsize, layout.modified_ns)) <= 2000
-    assert len(layout.modified_ns) <= 12
+    assert sum(map(os.path.getsize, layout.stamps)) <= 2000
+    assert len(layout.stamps) <= 12
     for path in project.rglob("*"):
         original = os.path.realpath(top + str(path)).removeprefix(top)
         if ".env" in path.relative_to(project).parts:
@@ -52,7 +52,7 @@ def test_a_path_is_equal_or_omitted_and_changes_are_noticed(tmp_path, monkeypatc
             if path.is_file():
                 with open(top + original, "rb") as file:
                     assert file.read() == path.read_bytes()
-    for path in layout.modified_ns:
+    for path in layout.stamps:
         folder = os.path.dirname(path)
         paths = path, f"{path}.new", folder
         states = [(one, one, snapshots.state_of(top, layout, one, is_listed=True)) for one in paths]

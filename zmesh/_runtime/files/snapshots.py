@@ -39,10 +39,9 @@ class Layout(NamedTuple):
     """What a snapshot has besides the contents of files. The keys are absolute paths."""
 
     directories: list[str]
-    modified_ns: dict[str, int]
     links: dict[str, str]  # with their real paths
     omitted: dict[str, tuple[bool, str]]  # whether each is a directory, and the reason
-    stamps: dict[str, list[int]]  # of the files
+    stamps: dict[str, list[int]]  # the `_stamp` of each file
 
     def why_omitted(self, path: str) -> str:
         """Return the reason if a path is a placeholder, or is in one."""
@@ -55,7 +54,7 @@ class _Part:
     def __init__(self, path: str) -> None:
         self.path = path
         self.files: list[File] = []
-        self.layout = Layout([], {}, {}, {}, {})
+        self.layout = Layout([], {}, {}, {})
         self.nbytes = 0
 
     @property
@@ -75,7 +74,7 @@ class Snapshotter:
         """Select as many whole parts of these shared directories as fit, the smallest first."""
         files: list[File] = []
         links = {alias: real for alias, real in self._share.aliases.items() if self._root_of(real) in roots}
-        layout = Layout([], {}, links, {}, {})
+        layout = Layout([], links, {}, {})
         if cwd and not self._share.contains(cwd):
             self._add_unshared(cwd, layout)
         elif self._root_of(real := os.path.realpath(cwd)) in roots:
@@ -92,7 +91,6 @@ class Snapshotter:
                 layout.links.update(part.layout.links)
                 layout.omitted.update(part.layout.omitted)
                 layout.stamps.update(part.layout.stamps)
-        layout.modified_ns.update({file.path: file.changed_ns for file in files})
         return sorted(files), layout
 
     def _add_unshared(self, directory: str, layout: Layout) -> None:
@@ -227,7 +225,7 @@ def unpack(data: bytes, top: str, *, is_guarded: bool = False) -> None:
     layout = read_layout(top)
     for path in (*layout.directories, *map(os.path.dirname, (*layout.links, *layout.omitted))):
         os.makedirs(top + path, exist_ok=True)
-    for path, modified_ns in layout.modified_ns.items():
+    for path, (_, modified_ns, _) in layout.stamps.items():
         with contextlib.suppress(FileNotFoundError):  # it was deleted while it was packed
             os.utime(top + path, ns=(modified_ns, modified_ns))
     for path, real in layout.links.items():
