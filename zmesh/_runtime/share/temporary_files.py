@@ -14,6 +14,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._base import hidden_paths
+from zmesh._base.bounded import BoundedDict
 from zmesh._core.effects import Send
 from zmesh._core.tasks.shared_files import has_calls
 from zmesh._options.limits import is_text
@@ -121,14 +122,12 @@ def _covers() -> set[str]:
 def announce(handlers: dict[type[Any], Callable[[Any], None]], current: Callable[[], TemporaryFiles]) -> None:
     """Make the reactor with these handlers send the current files ahead of its calls."""
     send = handlers[Send]
-    told: dict[PeerID, int] = {}
+    told: BoundedDict[PeerID, int] = BoundedDict(PEERS_MAX)
 
     def announce_and_send(effect: Send) -> None:
         if has_calls(effect):
             message = current()
             if told.get(effect.to, 0) != message.version:
-                if len(told) >= PEERS_MAX:
-                    told.clear()
                 told[effect.to] = message.version
                 send(Send(effect.to, message))
         send(effect)

@@ -140,8 +140,7 @@ class Session:
         return page, handle not in self._listings
 
     def _scan(self, path: bytes) -> Generator[Entry]:
-        fd, status = self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with self._tree.open_directory(path) as (fd, status):
             mask = self._tree.identities.mask_of(status.st_dev)
             yield from ((name, status.st_ino ^ mask, stat.S_IFDIR) for name in (b".", b".."))
             with os.scandir(fd) as entries:
@@ -149,8 +148,6 @@ class Session:
                     name, kind = os.fsencode(entry.name), _type_of(entry)
                     if not self._tree.why_hidden(path + b"/" + name, kind == stat.S_IFDIR):
                         yield name, entry.inode() ^ mask, kind
-        finally:
-            os.close(fd)
 
     def mkdir(self, path: bytes, mode: int) -> Attributes:
         """Create a directory."""
@@ -211,11 +208,8 @@ class Session:
 
     def space(self, directory: bytes) -> list[int]:
         """Return a file system's block size, its total, free and available blocks, and its total and free files."""
-        fd, _ = self._tree.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with self._tree.open_directory(directory) as (fd, _):
             space = os.fstatvfs(fd)
-        finally:
-            os.close(fd)
         counts = space.f_frsize, space.f_blocks, space.f_bfree, space.f_bavail, space.f_files, space.f_ffree
         return [max(0, count) for count in counts]
 
@@ -280,11 +274,8 @@ class Session:
         if isinstance(target, int):
             exports.write_through(self.file(target).fd)
             return
-        fd, _ = self._tree.open(target, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with self._tree.open_directory(target) as (fd, _):
             os.fsync(fd)
-        finally:
-            os.close(fd)
 
     def close(self, handle: int) -> None:
         """Close a file or listing, if it is open."""

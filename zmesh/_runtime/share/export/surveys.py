@@ -77,8 +77,7 @@ class Surveys:
 
     def _list(self, path: bytes, token: int, room: int) -> tuple[Listed | int, int]:
         tree = self._tree
-        fd, status = tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with tree.open_directory(path) as (fd, status):
             attributes = tree.identities.attributes(status)
             tree.identities.pin(attributes.inode, fd, b".")
             with os.scandir(fd) as found:
@@ -88,8 +87,6 @@ class Surveys:
             special = tree.special_paths(path)
             entries, newest_ns = self._examine(fd, path, names, re.compile(special) if tree.has_rules(path) else None)
             is_writable, has_room = os.access(b".", os.W_OK, dir_fd=fd), _has_room(fd, path)
-        finally:
-            os.close(fd)
         new_token, changed, removed = self._compare(token, entries)
         newest_ns = max(newest_ns, attributes.changed_ns)
         return Listed(attributes, new_token, changed, removed, newest_ns, is_writable, has_room, special), len(names)

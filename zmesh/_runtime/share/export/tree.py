@@ -9,7 +9,7 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from time import monotonic
 from typing import NamedTuple
 
@@ -177,6 +177,15 @@ class Tree:
             os.close(fd)
             raise error_of(errno.ESTALE)
         return fd, status
+
+    @contextlib.contextmanager
+    def open_directory(self, path: bytes) -> Iterator[tuple[int, os.stat_result]]:
+        """Like `open`, for a directory that is closed at the end of the block."""
+        fd, status = self.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield fd, status
+        finally:
+            os.close(fd)
 
     def refuse_roots(self, *paths: bytes) -> None:
         """Raise an error for a shared directory itself, whose entry belongs to a directory that is not shared."""

@@ -11,7 +11,7 @@ Changes in mapped pages arrive only when the kernel writes them back, so any oth
 import contextlib
 import errno
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from math import inf
 from typing import Any
 
@@ -111,19 +111,17 @@ class Ordering:
                 return
 
     @staticmethod
-    def holding(node: Node) -> contextlib.ExitStack:
+    @contextlib.contextmanager
+    def holding(node: Node) -> Iterator[None]:
         """Return a context for a request that waits for other nodes while the kernel may have locked this one's pages.
 
         Requests never begin to wait for a node that is held, so no two can wait for each other.
         """
-
-        def release() -> None:
-            node.holders -= 1
-
         node.holders += 1
-        stack = contextlib.ExitStack()
-        stack.callback(release)
-        return stack
+        try:
+            yield
+        finally:
+            node.holders -= 1
 
     def drop_pages(self, node: Node) -> Future:
         """Start to write back a file's changed pages, and to remove all from the page cache."""
