@@ -300,6 +300,17 @@ def test_an_old_temporary_file_is_new_once_it_has_been_rewritten(tmp_path, monke
     assert watcher.current().files == {str(file): [False, True]}
 
 
+def test_rewriting_makes_a_temporary_file_one_of_the_newest(tmp_path, monkeypatch):
+    monkeypatch.setattr(temporary_files, "FILES_MAX", 1)
+    (file := tmp_path / "input").touch()
+    (newer := tmp_path / "other").touch()
+    watcher = temporary_files.Watcher(LAPTOP._replace(temporary=[str(tmp_path)]))
+    watcher._began_ns = newer.stat().st_ctime_ns + 1
+    assert watcher.current().files == {str(newer): [False, False]}
+    until(lambda: file.write_text("x") and file.stat().st_ctime_ns >= watcher._began_ns)
+    assert until(lambda: watcher.current().files == {str(file): [False, True]})
+
+
 def test_the_neighbours_of_a_project_in_a_system_directory_are_fenced(monkeypatch):
     monkeypatch.setattr(settings, "is_project", lambda path: path.startswith("/usr/"))
     assert settings._around(["/usr/lib/lab/code", "/opt/app"]) == ["/usr/lib"]

@@ -25,7 +25,8 @@ from zmesh._wire.messages import TemporaryFiles
 FILES_MAX = 100  # the newest are fenced
 PEERS_MAX = 10_000
 SCAN_SHARE, SCAN_CREDIT_S = 0.05, 0.25  # of the time may go into listing directories, and so much at once
-RECHECK_S = 0.02  # how often the entries that are older than the program are examined for a change
+RECHECK_S = 0.02  # how often the fenced entries that are older than the program are examined for a change
+RECHECK_SHARE = 0.01  # of the time may go into examining all that are older, of which there may be very many
 _TICK_NS = 20_000_000  # within which a further change may leave a directory's times as they are
 _CACHES = r"\.|zmesh-\d+$|pymp-|(torchinductor|hsperfdata)_"  # what tools keep for themselves
 
@@ -42,14 +43,14 @@ class Watcher:
         self._listed_ns: dict[str, int] = {}  # the time of each directory when it was listed
         self._entries: dict[str, dict[tuple[str, int], os.stat_result]] = {}  # of each directory, by (path, inode)
         self._covered: dict[str, dict[str, bool]] = {}  # of each directory: whether each path is a directory
-        self._spent_until_s = self._recheck_s = 0.0
+        self._spent_until_s = self._recheck_s = self._recheck_all_s = 0.0
         self._hidden: list[str] = []
         self._message = TemporaryFiles(0, {})
 
     def current(self) -> TemporaryFiles:
         """Return the files. The message is the same object for as long as they are the same."""
         has_named_more = len(self._hidden) != len(hidden_paths.named)
-        if sum(map(self._list_if_changed, self._ignored)) + self._recheck_old() + has_named_more:
+        if self._recheck_old() + sum(map(self._list_if_changed, self._ignored)) + has_named_more:
             found = [
                 (status.st_ctime_ns, path, stat.S_ISDIR(status.st_mode))
                 for entries in self._entries.values()
@@ -66,11 +67,26 @@ class Watcher:
         return self._message
 
     def _recheck_old(self) -> bool:
-        """Return whether an announced entry has had its first change. Rewriting a file leaves its directory alone."""
+        """Return whether an old entry has had its first change. Rewriting a file leaves its directory alone."""
         if (now := time.monotonic()) < self._recheck_s:
             return False
-        self._recheck_s, has_changed = now + RECHECK_S, False
-        for path in [path for path, (_, is_new) in self._message.files.items() if not is_new]:
+        self._recheck_s = now + RECHECK_S
+        if now < self._recheck_all_s:
+            return self._recheck([path for path, (_, is_new) in self._message.files.items() if not is_new])
+        user = os.geteuid()
+        old = [
+            path
+            for entries in self._entries.values()
+            for (path, _), status in entries.items()
+            if status.st_uid == user and status.st_ctime_ns < self._began_ns
+        ]
+        has_changed = self._recheck(old)
+        self._recheck_all_s = now + (time.monotonic() - now) / RECHECK_SHARE
+        return has_changed
+
+    def _recheck(self, paths: list[str]) -> bool:
+        has_changed = False
+        for path in paths:
             with contextlib.suppress(OSError):  # it has gone, which the listing shows
                 if (status := os.stat(path)).st_ctime_ns >= self._began_ns:
                     entries = self._entries[os.path.dirname(path)]
