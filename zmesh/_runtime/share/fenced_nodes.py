@@ -25,6 +25,7 @@ from zmesh._runtime.share.protocol import Attributes, ExplainedError, error_of
 from zmesh._runtime.share.settings import HOST_ROOT, is_placeholder
 from zmesh._runtime.share.zones import Zone, Zones
 
+_FOREVER_S = 1 << 30
 _ATTRIBUTES_NS = 900_000_000
 _DIRECTORY = stat.S_IFDIR | 0o755
 # Where the name begins in the body of each request that changes one.
@@ -48,6 +49,7 @@ class FencedNodes:
         self._zones = zones
         self._place = place
         self._covers = covers
+        self._owner = os.getuid(), os.getgid()
         self._inodes = itertools.count(1 << 62)
         self._created: dict[Node, int] = {}  # the descriptors of the hidden files that are open since their creation
 
@@ -81,7 +83,7 @@ class FencedNodes:
         attributes = known.attributes if known and is_same else Attributes(next(self._inodes), mode, 1, 0, 0, 0, 0)
         node = self._nodes.found(parent, name, attributes, self._calls.now)
         node.is_exported, node.is_fenced = False, True
-        return node, fuse.entry_body(node.number, lifetime_s, attributes)
+        return node, fuse.entry_body(node.number, lifetime_s, attributes, self._owner)
 
     def _link(self, parent: Node, name: bytes, target: bytes) -> bytes:
         node, body = self._entry(parent, name, stat.S_IFLNK | 0o777)
@@ -93,7 +95,7 @@ class FencedNodes:
         name = request.body[:-1]
         if (node := parent.children.get(name)) is not None and node.is_fixed:
             is_settled = await self._covers.mounted(request.thread)  # it may be about to become a mount point
-            return fuse.entry_body(node.number, fuse.FOREVER_S * is_settled, node.attributes)
+            return fuse.entry_body(node.number, _FOREVER_S * is_settled, node.attributes, self._owner)
         path = os.fsdecode(parent.path(name))
         if path in self._covers.kinds:
             return self._entry(parent, name, _DIRECTORY if self._covers.kinds[path] else stat.S_IFREG | 0o644)[1]
@@ -116,7 +118,7 @@ class FencedNodes:
         opcode = request.opcode
         if node.is_directory or node.link is not None:
             if opcode == fuse.GETATTR:
-                return fuse.attributes_body(node.attributes, _ATTRIBUTES_NS)
+                return fuse.attributes_body(node.attributes, self._owner, _ATTRIBUTES_NS)
             if opcode == fuse.READLINK and node.link is not None:
                 return bytes(node.link.value)
             if opcode == fuse.OPENDIR:  # as for `fchdir`
@@ -191,7 +193,7 @@ class FencedNodes:
                 os.fchmod(fd, mode & 0o777)
         if opcode in (fuse.GETATTR, fuse.SETATTR):
             attributes = Attributes.of(os.fstat(fd), 0)._replace(inode=node.attributes.inode)
-            return fuse.attributes_body(attributes)
+            return fuse.attributes_body(attributes, self._owner)
         if opcode == fuse.FSYNC:
             os.fsync(fd)
         elif opcode == fuse.RELEASE:
@@ -206,7 +208,7 @@ class FencedNodes:
         if request.opcode == fuse.OPEN:
             return fuse.open_body(0, fuse.DIRECT_IO)
         if request.opcode == fuse.GETATTR:
-            return fuse.attributes_body(node.attributes)
+            return fuse.attributes_body(node.attributes, self._owner)
         if request.opcode != fuse.WRITE:
             return None
         (size,) = request.fields("=16xI")

@@ -203,7 +203,7 @@ class Mounter:
         parts = Parts(calls, device, supervisor, self._blocks, self._listings, nodes)
         self._workers = parts.workers
         files = Files(parts, self._cache)
-        names = Names(parts, files, place, moved or {})
+        names = Names(parts, files, (os.getuid(), os.getgid()), place, moved or {})
         covers = Covers(zones, place, self._readers, self._cleanup)
         fenced_nodes = FencedNodes(calls, nodes, zones, covers, place if moved is None else "")
         file_system = FileSystem(parts, names, files, fenced_nodes)

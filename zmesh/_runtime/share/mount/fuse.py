@@ -1,14 +1,11 @@
 """The structures of the kernel's FUSE protocol. Source: include/uapi/linux/fuse.h of Linux, version 7.28."""
 
-import os
 import struct
 
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.share.protocol import BLOCK_BYTES, Attributes
 
 ROOT = 1
-OWNER = os.getuid(), os.getgid()  # the user and group that appear to own all files
-FOREVER_S = 1 << 30  # as the lifetime of a name
 WRITE_BYTES_MAX = 1 << 20
 REQUEST_BYTES_MAX = WRITE_BYTES_MAX + (64 << 10)
 
@@ -78,20 +75,22 @@ def init_body(request: Request) -> bytes:
     return struct.pack("=4I2H2IH2xI28x", 7, 28, readahead_bytes, features, *limits, more)
 
 
-def _attributes(of: Attributes) -> bytes:
+def _attributes(of: Attributes, owner: tuple[int, int]) -> bytes:
     inode, mode, links, size, accessed, modified, changed, _ = of
     seconds = _SECONDS.pack(inode, size, (size + 511) // 512, accessed // _NS, modified // _NS, changed // _NS)
-    return seconds + _REST.pack(accessed % _NS, modified % _NS, changed % _NS, mode, links, *OWNER, BLOCK_BYTES)
+    return seconds + _REST.pack(accessed % _NS, modified % _NS, changed % _NS, mode, links, *owner, BLOCK_BYTES)
 
 
-def attributes_body(attributes: Attributes, lifetime_ns: int = 0) -> bytes:
+def attributes_body(attributes: Attributes, owner: tuple[int, int], lifetime_ns: int = 0) -> bytes:
     """Encode `fuse_attr_out`."""
-    return struct.pack("=8xI4x", lifetime_ns) + _attributes(attributes)
+    return struct.pack("=8xI4x", lifetime_ns) + _attributes(attributes, owner)
 
 
-def entry_body(node: int, lifetime_s: int, attributes: Attributes, attributes_ns: int = 0) -> bytes:
+def entry_body(
+    node: int, lifetime_s: int, attributes: Attributes, owner: tuple[int, int], attributes_ns: int = 0
+) -> bytes:
     """Encode `fuse_entry_out`, with the lifetimes of the name and, below a second, of the attributes."""
-    return struct.pack("=Q8xQ12xI", node, lifetime_s, attributes_ns) + _attributes(attributes)
+    return struct.pack("=Q8xQ12xI", node, lifetime_s, attributes_ns) + _attributes(attributes, owner)
 
 
 def open_body(handle: int, flags: int = 0) -> bytes:

@@ -22,6 +22,7 @@ from zmesh._runtime.share.protocol import END, NOW, RECORD, WRITE, Attributes, E
 # The kernel looks up the name of a file at each use, so this concerns only the directories on the way to a file.
 # Requests carry paths and inodes, so the export notices if such a directory has gone.
 DIRECTORY_NAME_S = 1
+_FOREVER_S = 1 << 30
 
 
 @dataclass(slots=True)
@@ -35,11 +36,14 @@ class Names:
     """The directories of one mount.
 
     Args:
+        owner: The user and group that appear to own all files.
         mount_point: Where this host has mounted the whole file system.
         moved: Where this host has mounted each shared directory, if not at its own path.
     """
 
-    def __init__(self, parts: Parts, files: Files, mount_point: str, moved: dict[str, str]) -> None:
+    def __init__(
+        self, parts: Parts, files: Files, owner: tuple[int, int], mount_point: str, moved: dict[str, str]
+    ) -> None:
         self._calls = parts.calls
         self._kernel = parts.kernel
         self._nodes = parts.nodes
@@ -49,6 +53,7 @@ class Names:
         self._order = parts.order
         self._inputs = parts.inputs
         self._files = files
+        self._owner = owner
         self._mount_point = os.fsencode(mount_point)
         self._moved = {os.fsencode(there): os.fsencode(here) for there, here in moved.items()}
         self._pages: dict[int, _Page] = {}  # of the open directories, by handle
@@ -72,7 +77,7 @@ class Names:
         return self._entry(node)
 
     def _entry(self, node: Node) -> bytes:
-        return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.shown)
+        return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.shown, self._owner)
 
     def _adopt(self, node: Node, fields: list[Any]) -> None:
         if not node.is_at(attributes := Attributes(*fields)):
@@ -83,7 +88,7 @@ class Names:
         """Find a name in a directory."""
         name = request.body[:-1]
         if (node := parent.children.get(name)) is not None and node.is_fixed:
-            return fuse.entry_body(node.number, fuse.FOREVER_S, node.attributes)
+            return fuse.entry_body(node.number, _FOREVER_S, node.attributes, self._owner)
         if not parent.is_exported:
             raise _not_shared(errno.ENOENT, parent.path(name))
         node = await self._find(parent, name, self._workers.of(request.thread))
@@ -94,7 +99,7 @@ class Names:
 
     def _lasting_entry(self, node: Node) -> bytes:
         node.revoke = self._revoke
-        return fuse.entry_body(node.number, 0, node.shown, int(KERNEL_S * 1e9))
+        return fuse.entry_body(node.number, 0, node.shown, self._owner, int(KERNEL_S * 1e9))
 
     async def _find(self, parent: Node, name: bytes, worker: Worker) -> Node:
         """If another directory has replaced the parent, the kernel must resolve the path again.
@@ -135,8 +140,8 @@ class Names:
             await self._check(node, self._workers.of(request.thread))
         if node.files and node.writes != node.confirmed_writes:  # opening a file for appending examines it twice
             node.revoke = self._revoke
-            return fuse.attributes_body(node.shown, int(KERNEL_S * 1e9))
-        return fuse.attributes_body(node.shown)
+            return fuse.attributes_body(node.shown, self._owner, int(KERNEL_S * 1e9))
+        return fuse.attributes_body(node.shown, self._owner)
 
     async def _check(self, node: Node, worker: Worker) -> None:
         """Make attributes current. Estimates will do for a file that was just opened, as `open` examines each."""
@@ -162,7 +167,7 @@ class Names:
     async def setattr(self, node: Node, request: Request) -> bytes:
         """Change the size, mode or times."""
         valid, handle, size, atime, mtime, atime_ns, mtime_ns, mode, uid, gid = request.fields("=I4xQQ8xqq8xII4xI4xII")
-        if (valid & fuse.SET_UID and uid != fuse.OWNER[0]) or (valid & fuse.SET_GID and gid != fuse.OWNER[1]):
+        if (valid & fuse.SET_UID and uid != self._owner[0]) or (valid & fuse.SET_GID and gid != self._owner[1]):
             raise error_of(errno.EPERM)
         changes = [
             size if valid & fuse.SET_SIZE else None,
@@ -172,13 +177,13 @@ class Names:
         ]
         worker = self._workers.of(request.thread)
         if changes == [None] * len(changes):
-            return fuse.attributes_body(node.shown)
+            return fuse.attributes_body(node.shown, self._owner)
         sequence = await self._admit(request, node if valid & fuse.SET_SIZE else None)
         listing = self._listings.of(node.parent or node)
         # Setting the times waits, since `mv` does that before it deletes its source, perhaps on another disk.
         if changes == [None, mode, None, None] and listing.has_modes and self._is_private(node, worker):
             self._chmod_late(node, worker, mode)
-            return fuse.attributes_body(node.shown)
+            return fuse.attributes_body(node.shown, self._owner)
         if valid & fuse.SET_HANDLE and handle in node.files:
             node.files[handle].attach(self._calls)
         target = handle if valid & fuse.SET_HANDLE else node.place() if valid & fuse.SET_SIZE else _target(node)
@@ -191,7 +196,7 @@ class Names:
             self._listings.outdate()
         if valid & fuse.SET_SIZE and node.twin is not None:
             node.twin.truncate(size)
-        return fuse.attributes_body(node.shown)
+        return fuse.attributes_body(node.shown, self._owner)
 
     @staticmethod
     def _is_private(node: Node, worker: Worker) -> bool:
@@ -280,7 +285,7 @@ class Names:
             return await self._add_name(request, parent, name, "mknod", parent.place(name), mode)
         node, opened = await self._files.create(parent, name, os.O_WRONLY | os.O_EXCL, mode, request)
         self._files.close(node, *struct.unpack_from("=Q", opened))
-        return fuse.entry_body(node.number, 0, node.attributes)
+        return fuse.entry_body(node.number, 0, node.attributes, self._owner)
 
     async def remove(self, parent: Node, request: Request) -> None:
         """Handle UNLINK and RMDIR."""
