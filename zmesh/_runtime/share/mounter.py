@@ -203,7 +203,8 @@ class Mounter:
         parts = Parts(calls, device, supervisor, self._blocks, self._listings, nodes)
         self._workers = parts.workers
         files = Files(parts, self._cache)
-        names = Names(parts, files, (os.getuid(), os.getgid()), place, moved or {})
+        encoded = {os.fsencode(there): os.fsencode(here) for there, here in (moved or {}).items()}
+        names = Names(parts, files, (os.getuid(), os.getgid()), os.fsencode(place), encoded)
         covers = Covers(zones, place, self._readers, self._cleanup)
         fenced_nodes = FencedNodes(calls, nodes, zones, covers, place if moved is None else "")
         file_system = FileSystem(parts, names, files, fenced_nodes)

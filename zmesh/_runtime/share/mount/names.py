@@ -42,7 +42,7 @@ class Names:
     """
 
     def __init__(
-        self, parts: Parts, files: Files, owner: tuple[int, int], mount_point: str, moved: dict[str, str]
+        self, parts: Parts, files: Files, owner: tuple[int, int], mount_point: bytes, moved: dict[bytes, bytes]
     ) -> None:
         self._calls = parts.calls
         self._kernel = parts.kernel
@@ -54,8 +54,8 @@ class Names:
         self._inputs = parts.inputs
         self._files = files
         self._owner = owner
-        self._mount_point = os.fsencode(mount_point)
-        self._moved = {os.fsencode(there): os.fsencode(here) for there, here in moved.items()}
+        self._mount_point = mount_point
+        self._moved = moved
         self._pages: dict[int, _Page] = {}  # of the open directories, by handle
 
     async def _admit(self, request: Request, *changed: Node | None) -> int:
