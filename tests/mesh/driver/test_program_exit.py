@@ -128,6 +128,22 @@ zmesh.get(zmesh.remote(lambda: loop.run.remote() and None).remote())
     assert "may have been dropped: 1 of Loop.run" in done.stderr
 
 
+@pytest.mark.parametrize("pool", ["Pool", "zmesh.Executor"])
+def test_a_pools_worker_that_is_still_starting_causes_no_warning(tmp_path, pool):
+    done = run_program(
+        tmp_path,
+        f"""
+import contextlib, zmesh._runtime.connect.shutdown
+from zmesh.util.multiprocessing import Pool
+zmesh._runtime.connect.shutdown.ACTORS_END_S = 0.3
+pool = {pool}(1, initializer=time.sleep, initargs=[600])
+with contextlib.suppress(zmesh.exceptions.SerializationError), pool:
+    list(pool.map(id, [(n for n in ())]))
+""",
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_a_thread_of_an_actor_that_keeps_waiting_for_calls_does_not_hold_up_the_exit(tmp_path):
     done = run_program(
         tmp_path,

@@ -1133,10 +1133,10 @@ def test_a_process_spawned_by_a_task_can_spawn_its_own_child(run):
 
 def test_an_unpicklable_global_is_allowed_if_the_executors_initializer_reassigns_it(run):
     run("""
-        import sqlite3, threading
+        import sqlite3
 
         zmesh.init()  # forked workers would inherit them
-        connection, lock = sqlite3.connect(":memory:"), threading.Lock()
+        connection, other = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
 
         def connect():
             global connection
@@ -1148,7 +1148,7 @@ def test_an_unpicklable_global_is_allowed_if_the_executors_initializer_reassigns
         with zmesh.Executor(1, initializer=connect) as executor:
             assert list(executor.map(ask, [1, 2])) == [1, 2]
             assert executor.submit(lambda function: function(3), ask).result() == 3
-            assert "lock" in str(executor.submit(lambda: lock.locked()).exception())
+            assert "other" in str(executor.submit(lambda: other.commit()).exception())
         with zmesh.Executor(1) as executor:
             assert "connection" in str(executor.submit(ask, 1).exception())
     """)

@@ -7,10 +7,12 @@ from time import monotonic, sleep
 from typing import Any
 
 from zmesh._base.log import warn
+from zmesh._base.own_work import OWN
 from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
 from zmesh._core.effects import Send
 from zmesh._core.exit_limits import END_S, WRITES_END_S
 from zmesh._core.host_names import node_text
+from zmesh._core.output.lines import POOL_CALL
 from zmesh._core.records import Creation, Entry, Task
 from zmesh._core.shapes import host_of
 from zmesh._runtime.reactor.waiter import Waiter
@@ -126,7 +128,9 @@ def _drop_tasks(session: Session) -> None:
 
 
 def _names(tasks: list[Task]) -> Counter[str]:
-    return Counter(task.spec.name for task in tasks)
+    """Count tasks by name, without the calls by which a pool manages its workers, which may still be starting."""
+    specs = (task.spec for task in tasks)
+    return Counter(spec.name for spec in specs if not (spec.name.startswith(POOL_CALL) and OWN in spec.options))
 
 
 def _warn_dropped(dropped: Counter[str], what: str) -> None:
