@@ -65,6 +65,16 @@ def test_minimize_stops_poor_trials_early() -> None:
     assert sum(lengths) < 30 * 10 / 2
 
 
+def test_a_trial_that_was_stopped_early_is_not_the_best():
+    def train(config):
+        for accuracy in 0.95, 0.9, 0.88, 0.86, 0.85:
+            tune.report({"accuracy": accuracy - config["x"]})
+
+    space = {"x": tune.grid_search([0, 0.02, 0.04, 0.06])}
+    results = tune.maximize(train, space, max_concurrent_trials=1, reuse_actors=True)
+    assert (results.best.config, results.get_best_result().config) == ({"x": 0}, {"x": 0.02})
+
+
 def test_results_have_the_attributes_and_metrics_of_ray() -> None:
     results = Tuner(
         curve,

@@ -117,8 +117,13 @@ class ResultGrid:
 
     @property
     def best(self) -> Result:
-        """The best result. Equivalent to `get_best_result()`."""
-        return self.get_best_result()
+        """The best result among the trials that the scheduler has not stopped early, or else `get_best_result()`."""
+        best = self.get_best_trial()
+        if best.pruned and self._metric and self._mode:  # its last value is not comparable with a later one
+            scored = [(self._score(trial, self._metric, self._mode, "last", True), trial) for trial in self.trials]
+            ranked = [(value, trial) for value, trial in scored if value is not None and not trial.pruned]
+            best = max(ranked, key=lambda pair: pair[0], default=(0, best))[1]
+        return self.result_of(best)
 
     def get_best_result(
         self,
