@@ -1031,3 +1031,14 @@ def test_numpy_integers_are_accepted_as_counts() -> None:
     assert [row["size"] for row in sizes.take_all()] == [2, 2, 1]
     assert [part.count() for part in source.train_test_split(two)] == [3, 2]
     assert [part.count() for part in source.split_at_indices(np.array([1, 3]))] == [1, 2, 2]
+
+
+@pytest.mark.parametrize("has_function", [False, True])
+@pytest.mark.parametrize("step", ["random_shuffle()", "random_sample(0.5).random_shuffle()", "randomize_block_order()"])
+def test_a_random_step_that_a_dataset_uses_twice_runs_once(step, has_function):
+    rows = eval(f"data.range(200, override_num_blocks=10).{step}")
+    other = rows.map(lambda row: {"copy": row["id"]}) if has_function else rows.rename_columns({"id": "copy"})
+    zipped = rows.zip(other).random_shuffle()
+    runs = [zipped.zip(zipped.rename_columns({"id": "a", "copy": "b"})).take_all() for _ in range(2)]
+    assert all(len({*row.values()}) == 1 for row in runs[0])
+    assert runs[0] != runs[1]

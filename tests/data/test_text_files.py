@@ -572,3 +572,22 @@ def test_a_file_that_is_listed_twice_is_read_at_both_positions(kind, tmp_path):
     for order in ([1, 2, 1], [1, 1, 2, 1, 2, 2]):
         source = getattr(data, f"read_{kind}")([tmp_path / str(number) for number in order])
         assert [row["item"] for row in source.take_all()] == order
+
+
+@pytest.mark.parametrize("marker", ["None", "<NA>"])
+def test_the_null_markers_of_python_leave_a_csv_column_numeric(tmp_path, marker):
+    (tmp_path / "a.csv").write_text(f"x,word\n9.5,a\n{marker},{marker}\n10.5,b\n")
+    rows = data.read_csv(tmp_path / "a.csv").take_all()
+    assert rows == [{"x": 9.5, "word": "a"}, {"x": None, "word": marker}, {"x": 10.5, "word": "b"}]
+
+
+@pytest.mark.parametrize("count", [1, 20_000])
+@pytest.mark.parametrize("values", [[True, False], ["a", "b"], [1, "b"], [1.5, 2], [None]])
+def test_nan_in_json_is_null_unless_the_column_has_numbers(tmp_path, values, count):
+    files = [math.nan] * count, values * count, [*values, math.nan] * count
+    for number, cells in enumerate(files):
+        (tmp_path / f"{number}.jsonl").write_text("".join(json.dumps({"x": cell}) + "\n" for cell in cells))
+    missing = math.nan if values in ([1.5, 2], [None]) else None
+    read = {1: "1"} if values == [1, "b"] else {2: 2.0}
+    expected = [missing if cell != cell else read.get(cell, cell) for cells in files for cell in cells]
+    assert repr([row["x"] for row in data.read_json(tmp_path).take_all()]) == repr(expected)

@@ -30,7 +30,7 @@ from zmesh.data._engine.operators.options import Resources
 from zmesh.data._engine.operators.steps import Step
 from zmesh.data._engine.optimizer import Chain, fuse, streamed_joins
 from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
-from zmesh.data._engine.optimizer.shared_plans import has_udf_expression, optimize_shared
+from zmesh.data._engine.optimizer.shared_plans import has_udf_expression, optimize_shared, share_random_steps
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -70,6 +70,7 @@ def execute(
     node: Node, settings: RunSettings, rows_max: int | None = None, *, retains_blocks: bool = False
 ) -> Iterator[Block]:
     """Optimize and execute a plan; see `_execute`."""
+    node = share_random_steps(node, functools.partial(execute, settings=settings, retains_blocks=True))
     node = optimize_shared(node, functools.partial(_materialize_small, settings)) or optimize(node)
     yield from _execute(node, settings, rows_max, retains_blocks=retains_blocks)
 

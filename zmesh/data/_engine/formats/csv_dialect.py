@@ -25,7 +25,7 @@ _BARE_VALUE = re.compile(rf"{_VALUE.pattern}|-?inf|na|nan|null|\\n|", re.IGNOREC
 _YEAR = re.compile(r"(19|20)\d\d")
 _DATE = re.compile(r"\d+([-/])\d+(\1.*)?|\d+\.\d\d?\.\d+.*")
 _NO_HEADER_ADVICE = "pass read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)"
-_NULL_MARKERS = ("", "na", "n/a", "nan", "null", "none", "-", "\\n")
+_NULL_MARKERS = ("", "na", "n/a", "nan", "null", "none", "<na>", "-", "\\n")
 
 
 @dataclass(frozen=True)

@@ -120,7 +120,7 @@ class Converter:
         self._accepts_both_marks = dialect.delimiter == ";" and options.decimal is None
         self.may_be_ambiguous = dialect.delimiter != "," and options.decimal is None
         self._has_default_nulls = user_options.null_values == ConvertOptions().null_values
-        extra = ["\\N"] if self._has_default_nulls else []  # as MySQL and PostgreSQL write null
+        extra = ["\\N", "None", "<NA>"] if self._has_default_nulls else []  # of databases, Python and pandas
         words = [*user_options.null_values, *extra]
         self._nulls = self._nulls_and_nan = arrow_numpy.array(words).cast(pa.string())
         if dialect.has_bare_values and self._has_default_nulls:

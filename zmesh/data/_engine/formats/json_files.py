@@ -388,6 +388,8 @@ def _table(rows: Sequence[dict[str, Any]], plan: Plan, file: File) -> Any:
     columns = {}
     for name, kind in plan.types.items():
         values = [row.get(name) for row in rows]
+        if kind in (pa.bool_(), pa.string()):
+            values = [value if value == value else None for value in values]
         if name in plan.mixed:
             values = [value if value is None or type(value) is str else json.dumps(value) for value in values]
         try:

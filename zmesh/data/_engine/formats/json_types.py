@@ -16,6 +16,7 @@ NESTED_KEYS_MAX = 10_000  # a nested object with more distinct keys is never a s
 # Nor is one with more than SPARSE_KEYS distinct keys, if it has less than SPARSE_SHARE of them on average.
 SPARSE_KEYS, SPARSE_SHARE = 500, 0.02
 _SCALARS = {
+    "nan": pa.float64(),
     "bool": pa.bool_(),
     "int": pa.int64(),
     "uint": pa.uint64(),
@@ -24,6 +25,7 @@ _SCALARS = {
 }
 _ANY = frozenset({*_SCALARS, "list", "dict", "scalar"})
 _TEXT = frozenset({"scalar", "text"})
+_NAN = frozenset({"scalar", "nan", "bool", "float", "text"})  # in a column, pandas writes it for any missing value
 
 
 class TooDeepError(ValueError):
@@ -103,6 +105,8 @@ def shape_of_values(values: Sequence[Any], depth: int = 0) -> Shape:
             shape_of_values([value for value in values if type(value) is kind], depth)
     elif kinds:
         shape.fits = _scalar_fits(values, kinds)
+        if depth == 1 and float in kinds and len(others := [value for value in values if value == value]) < len(values):
+            shape.fits = _NAN & shape_of_values(others, depth).fits
     return shape
 
 
@@ -118,14 +122,14 @@ def _scalar_fits(values: Sequence[Any], kinds: set[type]) -> frozenset[str]:
     return fits if kinds == {int} else fits - {"int", "uint"}
 
 
-def shape_of_array(array: Any) -> Shape | None:
+def shape_of_array(array: Any, depth: int = 0) -> Shape | None:
     """Return the shape of values that Arrow has parsed, or None if it may have rounded an integer."""
     kind, shape = array.type, Shape(count=len(array) - array.null_count)
     if not shape.count:
         return shape
     if pa.types.is_struct(kind) or pa.types.is_list(kind):
         is_list = pa.types.is_list(kind)
-        inner = [shape_of_array(child) for child in ([array.flatten()] if is_list else array.flatten())]
+        inner = [shape_of_array(child, depth + 1) for child in ([array.flatten()] if is_list else array.flatten())]
         known = [child for child in inner if child is not None]
         if len(known) < len(inner):
             return None
@@ -140,7 +144,10 @@ def shape_of_array(array: Any) -> Shape | None:
         low, high = (bound.as_py() for bound in pc.min_max(array).values())
         if kind == pa.float64() and max(-low, high) >= EXACT_MAX:
             return None
-        shape.fits = frozenset({"scalar", "float"}) if kind == pa.float64() else _integer_fits(low, high)
+        if kind != pa.float64():
+            shape.fits = _integer_fits(low, high)
+        else:
+            shape.fits = _NAN if depth == 1 and low != low else frozenset({"scalar", "float"})
     return shape
 
 

@@ -1,16 +1,21 @@
 """Runs a plan once if both sides of a join use it, as in `rows.join(rows.groupby(...).mean(...))`.
 
 The optimizer sees a placeholder instead of the shared plan, which records the columns and filters that reach it.
+A random step that a plan uses twice also runs once, so that `rows.zip(rows.map(...))` matches up.
 """
 
-from collections.abc import Callable, Sequence
+import operator
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from zmesh.data._engine import plan
 from zmesh.data._engine.computation import predicates
+from zmesh.data._engine.operators import exchange
 from zmesh.data._engine.operators.operations import Compute, Filter
 from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
 from zmesh.data._engine.plan import Apply, JoinNode, Materialized, Node, Read
+from zmesh.data._engine.tables.pieces import Block
 
 
 @dataclass(frozen=True)
@@ -49,6 +54,33 @@ def optimize_shared(root: Node, materialize: Callable[[Node], Materialized | Non
         return result and _rewrite(root, lambda node: result if isinstance(node, _Placeholder) else None)
     except RecursionError:  # as in `optimize`
         return None
+
+
+def share_random_steps(root: Node, execute: Callable[[Node], Iterable[Block]]) -> Node:
+    """Return a plan in which each shuffle or sample that it uses more than once is replaced by one result."""
+    while True:
+        uses = Counter(id(node) for node in plan.walk(root) if _is_random(node))
+        repeated = [node for node in plan.walk(root) if uses[id(node)] > 1] if uses else []
+        if not repeated:
+            return root
+        shared = repeated[-1]  # none below it is repeated
+        root = _substitute(root, shared, plan.result_of(shared, execute(shared)), {})
+
+
+def _is_random(node: Node) -> bool:
+    function = getattr(node.function, "func", None) if isinstance(node, plan.Exchange) else None
+    return function in (exchange.shuffle, exchange.shuffle_blocks, exchange.sample)
+
+
+def _substitute(node: Node, old: Node, new: Node, done: dict[int, Node]) -> Node:
+    """Unlike `_rewrite`, this leaves a shared operator shared."""
+    if node is old:
+        return new
+    if id(node) not in done:
+        inputs = [_substitute(child, old, new, done) for child in plan.inputs_of(node)]
+        is_same = all(map(operator.is_, inputs, plan.inputs_of(node), strict=True))
+        done[id(node)] = node if is_same else plan.with_inputs(node, inputs)
+    return done[id(node)]
 
 
 def _find_shared(root: Node) -> tuple[Node, Node] | None:
