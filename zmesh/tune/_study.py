@@ -477,14 +477,14 @@ class Study:
         self.closing = True
 
     def best(self) -> tuple[Trial, float] | None:
-        """Return the trial whose last result is best, and its metric."""
+        """Return the trial whose last result is best, and its metric. Those that were stopped early do not count."""
         if self.metric is None or self.rules.mode is None:
             return None
         best_trial = None
         best_score = -inf
         for trial in self.trials:
             value = lookup(metrics_of(trial.rows[-1]), self.metric, None) if trial.rows else None
-            if score(value, self.rules.mode) > best_score:
+            if not trial.pruned and score(value, self.rules.mode) > best_score:
                 best_trial, best_score = trial, score(value, self.rules.mode)
         return None if best_trial is None else (best_trial, best_score if self.rules.mode == "max" else -best_score)
 
