@@ -100,6 +100,25 @@ def test_modules_that_are_ignored_or_new_are_imported_from_the_directory(lab):
     assert [lab.check(host, "find .cache/zmesh/files-* -name secret.py") for host in (1, 2)] == ["", ""]
 
 
+def test_a_module_that_is_rewritten_during_the_run_is_imported_as_it_is_then(lab):
+    program = """
+        import importlib
+        for name in "by_task", "by_program", "used":
+            write(name + ".py", "X = 'old'")
+        import used
+        def job(name):
+            if name == "by_task":
+                write("by_task.py", "X = 'the task'")
+            module = importlib.import_module(name)
+            return (importlib.reload(module) if name == "used" else module).X
+        with zmesh.Executor(1) as executor:
+            assert executor.submit(job, "by_task").result() == "the task"
+            write("by_program.py", "X = 'the program'"), write("used.py", "X = 'reloaded'")
+            assert list(executor.map(job, ["by_program", "used"])) == ["the program", "reloaded"]
+    """
+    twice(lab, program)
+
+
 def test_a_script_in_the_home_directory_sends_only_what_it_imports(lab):
     program = """
 import importlib.metadata, warnings, helper

@@ -23,7 +23,7 @@ from zmesh._base.user_modules import is_installed
 from zmesh._runtime.share.worker import shared
 from zmesh.exceptions import RuntimeEnvError
 
-LATE_MODULE_S = 5.0  # how long a failing import waits for the program's machine, which may have a new module
+LATE_MODULE_S = 5.0  # how long an import waits for the program's machine, which may have a new or changed module
 
 
 class Unsent(NamedTuple):
@@ -60,6 +60,7 @@ class Code:
         self.index = Index({}, {}, "")
         self.is_trusted = is_trusted
         self._cache = ""
+        self._search: threading.Thread | None = None
         self._directories: dict[str, str] = {}  # the program's path of each, by its paths on this host
 
     def use(self, unpacked: str, index: bytes) -> None:
@@ -69,7 +70,7 @@ class Code:
             RuntimeEnvError: This process has already imported the host's own version of a module.
         """
         if not self.unpacked:
-            sys.meta_path[:] = [self, *sys.meta_path, _LateModules()]
+            sys.meta_path[:] = [self, *sys.meta_path, _LateModules(self)]
             sys.path_hooks.insert(0, self._finder_of)
         self.unpacked, self._cache = unpacked, os.path.dirname(unpacked)
         self.index = Index(*json.loads(zlib.decompress(index)))
@@ -89,6 +90,17 @@ class Code:
                     f"{spec.origin} on the host {os.uname().nodename} differs from the module {name} that the program "
                     "has imported, but the worker has already loaded it. Do not preload it, or update it there"
                 )
+
+    def patiently[T](self, search: Callable[[], T]) -> T | None:
+        """Search a shared directory in a thread, which an unreachable machine may block. Return None in that case."""
+        found: list[T] = []
+        if self._search is None or not self._search.is_alive():
+            thread = threading.Thread(target=lambda: found.append(search()), name="zmesh-import", daemon=True)
+            with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+                thread.start()
+                thread.join(LATE_MODULE_S)
+            self._search = thread
+        return next(iter(found), None)
 
     def entry_for(self, path: str) -> str | None:
         """Return what takes the place of one of the program's directories on the import path, if it is known."""
@@ -155,15 +167,22 @@ class _Finder:
     def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
         last = name.rpartition(".")[2]
         if os.path.isfile(f"{self._archived}/{last}/__init__.py"):
-            return self._archived_spec(name, f"{last}/__init__.py", [os.path.join(self.path, last)])
+            return self._archived_spec(name, f"{last}/__init__.py", [os.path.join(self.path, last)], target)
         if (unsent := self._unsent.get(last)) and (spec := self._find_unsent(name, Unsent(*unsent))):
             return spec
         if os.path.isfile(f"{self._archived}/{last}.py"):
-            return self._archived_spec(name, f"{last}.py", None)
+            return self._archived_spec(name, f"{last}.py", None, target)
         return _namespace_spec(name, self.path) if self._unsent.get(last, ()) is None else None
 
-    def _archived_spec(self, name: str, file: str, locations: list[str] | None) -> ModuleSpec | None:
-        loader = _Loader(name, os.path.join(self.path, file), os.path.join(self._archived, file))
+    def _archived_spec(self, name: str, file: str, locations: list[str] | None, target: object) -> ModuleSpec | None:
+        path, archived = os.path.join(self.path, file), os.path.join(self._archived, file)
+        base, files = self._code.index.imported.get(name.partition(".")[0], (os.sep, []))
+        is_programs = target is None and os.path.relpath(os.path.join(self._directory, file), base) in files
+        loader: SourceFileLoader = _Loader(name, path, archived)
+        # Unless the program runs this very code, it may have been generated again since the archive was made.
+        is_checked = not is_programs and shared.contains(path) and not shared.is_in_snapshot(self._directory)
+        if is_checked and self._code.patiently(lambda: _read(path)) not in (None, _read(archived)):
+            loader = _LiveLoader(name, path)
         return importlib.util.spec_from_file_location(
             name, loader.path, loader=loader, submodule_search_locations=locations
         )
@@ -222,31 +241,24 @@ _LOADERS: list[tuple[Any, list[str]]] = [
 class _LateModules:
     """The last finder of `sys.meta_path`, for modules that were created in a shared directory after the archive.
 
-    Every optional import of a library gets here. So the search is in a thread, which an unreachable machine may block.
+    Every optional import of a library gets here.
     """
 
-    def __init__(self) -> None:
-        self._search: threading.Thread | None = None
+    def __init__(self, code: Code) -> None:
+        self._code = code
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
         finders = map(sys.path_importer_cache.get, sys.path if path is None else path)
         directories = [
             finder.path for finder in finders if isinstance(finder, _Finder) and shared.contains(finder.path)
         ]
-        if not directories or (self._search is not None and self._search.is_alive()):
-            return None
-        found: list[ModuleSpec] = []
 
-        def search() -> None:
+        def search() -> ModuleSpec | None:
+            files = filter(None, (_find_file(name, folder) for folder in directories))
             folders = (folder for folder in directories if os.path.isdir(f"{folder}/{name.rpartition('.')[2]}"))
-            found.extend(filter(None, (_find_file(name, folder) for folder in directories)))
-            found.extend(_namespace_spec(name, folder) for folder in folders)
+            return next(itertools.chain(files, (_namespace_spec(name, folder) for folder in folders)), None)
 
-        self._search = threading.Thread(target=search, name="zmesh-import", daemon=True)
-        with contextlib.suppress(RuntimeError):  # the interpreter is exiting
-            self._search.start()
-            self._search.join(LATE_MODULE_S)
-        return next(iter(found), None)
+        return self._code.patiently(search) if directories else None
 
 
 def is_sent(module: ModuleType) -> bool:
