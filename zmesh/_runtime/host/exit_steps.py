@@ -39,6 +39,7 @@ def _user_threads() -> list[threading.Thread]:
 def close_files() -> None:
     """Close all files that are open for writing, outermost wrappers first. Also flush those of native code."""
     standard_streams = [sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__]
+    _flush_standard_streams()  # the files below them are closed too
     # Avoid isinstance, because it reads `__class__`, which makes some PyTorch objects print a warning. Avoid the
     # abstract `io.IOBase` too, because it hashes each class, and not all can be hashed.
     files = [obj for obj in gc.get_objects() if issubclass(type(obj), _io._IOBase) and obj not in standard_streams]
@@ -52,11 +53,15 @@ def close_files() -> None:
 
 def flush_streams() -> None:
     """Flush the standard streams of Python, and the files of native code."""
+    _flush_standard_streams()
+    _fflush(None)
+    _flush_native_runtimes()
+
+
+def _flush_standard_streams() -> None:
     for stream in filter(None, (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)):
         with contextlib.suppress(Exception):
             stream.flush()
-    _fflush(None)
-    _flush_native_runtimes()
 
 
 def _flush_native_runtimes() -> None:
