@@ -1,6 +1,7 @@
 """What an engine and its workers have in common: the settings of a pool, its calls, and reports about them."""
 
 import itertools
+import multiprocessing
 import os
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import process as standard
@@ -12,7 +13,6 @@ from zmesh._core.pools.dispatch import Dispatcher
 from zmesh._parallel.callables import Captured
 from zmesh._parallel.chunks import AnyFuture
 from zmesh._parallel.refusals import Refusals
-from zmesh._runtime.values import shared_arrays
 
 worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
 
@@ -23,9 +23,13 @@ def become_worker(number: int, parent_pid: int) -> None:
     """Make `multiprocessing` describe this process as a pool's worker. The parent's sentinel never becomes ready."""
     process.current_process().name = f"PoolWorker-{number}"
     process.current_process()._identity = (number,)  # scripts choose a GPU or a seed by it
-    shared_arrays.watch_tensors()
     sentinel_pipes.extend(pipe := os.pipe())
     vars(process)["_parent_process"] = vars(process)["_ParentProcess"]("MainProcess", parent_pid, pipe[0])
+
+
+def _has_chosen_spawn() -> bool:
+    """Return whether the program has called `set_start_method("spawn")`. That cannot be told if it is the default."""
+    return multiprocessing.get_start_method(allow_none=True) == "spawn" != multiprocessing.get_all_start_methods()[0]
 
 
 class Settings:
@@ -36,6 +40,7 @@ class Settings:
         given: Variables of installed modules that they get too; see `module_state.Recorder`.
         has_script: Whether their initializer imports the script, as under `zmesh launch`.
         repeats_script: Whether they import it as spawned processes do; see actors/script_top.py.
+        is_like_loky: Whether the original is joblib's, which shares no tensors and cannot send a lock.
         numbers: Those for the names of its workers.
         awaits_calls, awaits_workers: Whether the program's exit waits for the calls, and for the workers to exit.
         is_interruptible: Whether the owner of the pool interrupts its calls, also while the program goes on.
@@ -55,10 +60,13 @@ class Settings:
     ) -> None:
         self.max_workers, self.calls_max, self.options = max_workers, calls_max, options
         self.initializer, self.initargs = initializer, initargs
-        self.inherits = getattr(context, "get_start_method", lambda allow_none: "fork")(allow_none=False) == "fork"
+        if context is None and _has_chosen_spawn():
+            context = multiprocessing.get_context()
+        method = getattr(context, "get_start_method", lambda allow_none: "fork")(allow_none=False)
+        self.inherits, self.is_like_loky = method == "fork", method == "loky"
         self.given: dict[str, dict[str, Any]] = getattr(context, "zmesh_variables", {})
         self.has_script: bool = getattr(context, "zmesh_has_script", False)
-        self.repeats_script = not self.inherits and hasattr(context, "Pool")  # the contexts of `zmesh launch` lack that
+        self.repeats_script = method in ("spawn", "forkserver") and hasattr(context, "Pool")  # unlike `zmesh launch`'s
         self.numbers: Iterator[int] = getattr(context, "zmesh_numbers", worker_numbers)
         self.awaits_calls = self.awaits_workers = True
         self.is_interruptible = False

@@ -21,7 +21,6 @@ from zmesh._parallel.slices import record_overhead
 from zmesh._runtime.host.interrupts import GuardedRLock
 
 HANDOVER_POLL_S = 0.005
-CLEANUP_S = 5.0  # see `interrupt`
 
 
 class Engine:
@@ -106,14 +105,9 @@ class Engine:
         self.close(cancel_futures=True)
         self.workers.kill()
 
-    def interrupt(self) -> None:
-        """Like `kill`, but first raise KeyboardInterrupt in the running calls, and give them some time to clean up."""
-        self.close(cancel_futures=True)
-        try:
-            self.workers.interrupt(is_starting_awaited=False)
-            self._finished.wait(CLEANUP_S)
-        finally:
-            self.workers.kill()
+    def wait_until_finished(self, deadline: float) -> None:
+        """After `close`, wait until the calls have finished, but not beyond a deadline."""
+        self._finished.wait(deadline - monotonic())
 
     def join(self) -> None:
         """After `close`, wait until the calls have finished and the workers have exited."""

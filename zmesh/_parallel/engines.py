@@ -7,6 +7,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
@@ -25,6 +26,8 @@ from zmesh._system.cgroups import usable_cpus
 if TYPE_CHECKING:
     from zmesh._parallel.actors.workers import ActorWorkers
 
+CLEANUP_S = 5.0  # for which calls may go on after Ctrl-C
+
 _started: "weakref.WeakKeyDictionary[Engine, Settings]" = weakref.WeakKeyDictionary()
 
 
@@ -35,15 +38,28 @@ def interrupt_all() -> None:
             engine.workers.interrupt()
 
 
+def _interrupt_and_kill(engines: list[Engine]) -> None:
+    """Raise KeyboardInterrupt in the running calls, and give them some time to clean up."""
+    deadline = monotonic() + CLEANUP_S
+    try:
+        for engine in engines:
+            engine.close(cancel_futures=True)
+            engine.workers.interrupt(is_starting_awaited=False)
+        for engine in engines:
+            engine.wait_until_finished(deadline)
+    finally:
+        for engine in engines:
+            engine.kill()
+
+
 def _kill_if_failed() -> None:
     """Keep a program from waiting for its pools after Ctrl-C, and for a `Pool` after any uncaught exception."""
-    for engine, settings in list(_started.items()):
-        if settings.is_interruptible and settings.awaits_workers:  # its calls get Ctrl-C, and may be cleaning up
-            continue
-        if settings.awaits_workers and ended_by_ctrl_c():
-            engine.interrupt()
-        elif settings.awaits_calls and not settings.awaits_workers and (ended_by_ctrl_c() or ended_by_error()):
+    started = list(_started.items())
+    for engine, settings in started:
+        if settings.awaits_calls and not settings.awaits_workers and (ended_by_ctrl_c() or ended_by_error()):
             engine.kill()
+    if ended_by_ctrl_c():  # the calls of an interruptible pool have got it already, and may be cleaning up
+        _interrupt_and_kill([engine for engine, own in started if own.awaits_workers and not own.is_interruptible])
 
 
 with contextlib.suppress(RuntimeError):  # the program is exiting already
@@ -179,10 +195,9 @@ class Engines:
             engine.kill()
 
     def interrupt(self) -> None:
-        """See `Engine.interrupt`."""
+        """Like `kill`, but first let the running calls handle a KeyboardInterrupt."""
         self.is_closed = self.is_killed = True
-        for engine in self.all:
-            engine.interrupt()
+        _interrupt_and_kill(list(self.all))
 
     def join(self) -> None:
         """See `Engine.join`."""

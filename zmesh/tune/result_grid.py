@@ -120,8 +120,9 @@ class ResultGrid:
         """The best result among the trials that the scheduler has not stopped early, or else `get_best_result()`."""
         best = self.get_best_trial()
         if best.pruned and self._metric and self._mode:  # its last value is not comparable with a later one
-            scored = [(self._score(trial, self._metric, self._mode, "last", True), trial) for trial in self.trials]
-            ranked = [(value, trial) for value, trial in scored if value is not None and not trial.pruned]
+            complete = [trial for trial in self.trials if not trial.pruned and trial.error is None]
+            scored = [(self._score(trial, self._metric, self._mode, "last", True), trial) for trial in complete]
+            ranked = [(value, trial) for value, trial in scored if value is not None]
             best = max(ranked, key=lambda pair: pair[0], default=(0, best))[1]
         return self.result_of(best)
 

@@ -1,9 +1,9 @@
 """A joblib backend, also used by scikit-learn, that runs batches of calls in the mesh's workers."""
 
 import contextlib
-import multiprocessing
 import sys
 import threading
+import types
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -38,6 +38,7 @@ SHARED_BYTES = 64 * 1024  # an array or table of this size is put once, for all 
 IDLE_S = 30.0  # in a mesh with pools, idle workers exit after this time, because they keep hosts from being stopped
 BATCH_S = 0.06  # of the calls alone. To send a batch takes 0.3 ms, and short ones keep all workers busy to the end
 SHORT_CALL_S = 0.5  # see `retrieval_context`
+_LIKE_LOKY = types.SimpleNamespace(get_start_method=lambda **_: "loky")  # the context of the workers
 _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
 _SCALARS = frozenset((bool, int, float, str, type(None)))
 
@@ -112,10 +113,8 @@ class MeshBackend(ParallelBackendBase):  # type: ignore[misc]  # joblib has no t
             variables = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
             options = {"runtime_env": {"env_vars": variables}} if threads else None
             initargs = tuple(ByReference(arg) if writable_map_of(arg) is None else FileView(arg) for arg in initargs)
-            spawn = multiprocessing.get_context("spawn")  # loky's workers are not forked either
-            self._workers = Executor(workers, spawn, initializer, initargs, options=options)
+            self._workers = Executor(workers, _LIKE_LOKY, initializer, initargs, options=options)
             self._workers._settings.replaces_leaking = True  # as loky does
-            self._workers._settings.repeats_script = False
         return count
 
     def start_call(self) -> None:

@@ -223,3 +223,12 @@ def test_the_libraries_accept_names_that_only_type_checkers_import(run):
         assert serve.run(Model.bind(2), route_prefix=None).scale.remote(2).result() == 4
         assert zmesh.get(Actor.remote().read.remote(unit=1)) == 5
     """)
+
+
+def test_the_placeholder_of_fastapi_keeps_its_identity(run):
+    pytest.importorskip("fastapi")
+    run("""
+        import fastapi.params
+        is_unset = zmesh.remote(lambda query: query.example is fastapi.params._Unset)
+        assert zmesh.get(is_unset.remote(fastapi.Query()))
+    """)

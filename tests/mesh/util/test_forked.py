@@ -691,8 +691,8 @@ def test_a_program_that_fails_does_not_wait_for_an_open_pool(start, first, error
 def test_ctrl_c_lets_the_calls_of_an_executor_clean_up_but_not_go_on(start, tmp_path, first, block):
     script = f"""
 {first}
-import pathlib, zmesh._parallel.engine
-zmesh._parallel.engine.CLEANUP_S = 3
+import pathlib, zmesh._parallel.engines
+zmesh._parallel.engines.CLEANUP_S = 3
 def work(name):
     try:
         pathlib.Path(name).touch()

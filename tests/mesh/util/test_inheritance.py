@@ -264,6 +264,69 @@ def test_spawned_workers_repeat_the_top_of_a_guarded_script(tmp_path, method, to
     assert "Move this step under" in run("zmesh", "main()").stderr
 
 
+@pytest.mark.parametrize("mode", ["zmesh", "alone"])
+def test_a_file_that_a_worker_has_made_its_standard_output_is_complete(run, mode):
+    script = """
+def redirect(): sys.stdout = open("log", "w")
+pool = Pool(1, redirect)
+pool.map(print, range(3)), pool.close(), pool.join()
+with open("log") as log: print(log.read().split())
+"""
+    assert run(mode, script) == ("['0', '1', '2']\n", "")
+
+
+def test_the_workers_of_joblib_do_not_import_the_script(run):
+    script = """
+import joblib, state, zmesh.util.joblib
+state.RATE = 2
+if __name__ == "__main__":
+    zmesh.util.joblib.register()
+    print(joblib.Parallel(2, backend="zmesh")([joblib.delayed(state.read)()]))
+"""
+    assert run("zmesh", script, state="RATE = 1\ndef read(): return RATE") == ("[1]\n", "")
+
+
+@pytest.mark.parametrize(
+    "context", ["multiprocessing.get_context('spawn')", "multiprocessing.set_start_method('spawn')"]
+)
+def test_spawned_workers_use_their_own_import_of_the_script(run, context):
+    script = f"""
+import dataclasses, enum, os, sqlite3, state
+from state import SETTINGS
+class Mode(enum.Enum): FAST = 1
+class Refused(Exception): pass
+@dataclasses.dataclass(frozen=True, slots=True)
+class Model:
+    size: int
+    def look(self): return self.size, rate, loaded
+class Tee:
+    def __init__(self): self.file, self.stream = open("log", "a"), sys.stdout
+    def write(self, text): self.file.write(text); self.file.flush(); return self.stream.write(text)
+    def flush(self): self.stream.flush()
+def refuse(): raise Refused(loaded)
+state.MODE, state.MODELS, state.refuse = Mode.FAST, {{Model(1): Model}}, refuse
+rate, loaded, pid, database, sys.stdout = 1, None, os.getpid(), sqlite3.connect(":memory:"), Tee()
+def load(): global loaded; loaded = SETTINGS["name"] = "weights"
+def job(model):
+    print(state.SETTINGS, pid == os.getpid(), database.execute("select 1").fetchone(), flush=True)
+    try: state.refuse()
+    except Refused as error: return error.args, state.MODE is Mode.FAST, state.MODELS[model](2), model.look()
+if __name__ == "__main__":
+    rate, offset = 2, 10
+    kind = Executor if sys.argv[1] == "own" else concurrent.futures.ProcessPoolExecutor
+    with kind(1, {context}, load) as pool:
+        result = pool.submit(job, Model(1)).result()
+        if sys.argv[1] == "own":
+            assert pool.submit(lambda model: (type(model) is Model, loaded, offset), zmesh.put(Model(1))).result() == (
+                True, "weights", 10
+            )
+    with open("log", "r+") as log: print(result, result[2] == Model(2), log.read().count("name"), log.truncate(0))
+"""
+    theirs = run("standard", script, state="SETTINGS = {}")
+    assert run("own", script) == theirs
+    assert "(('weights',), True, Model(size=2), (1, 1, 'weights')) True 1 0" in theirs[0]
+
+
 @pytest.mark.parametrize("pool", ["Pool", "Executor"])
 def test_an_import_prints_and_logs_once_as_with_forked_workers(run, pool):
     module = """
@@ -643,11 +706,25 @@ with Pool(1, keep, (given, [given[1:]])) as pool: print(pool.map(job, [3, 4], 1)
     assert run("zmesh", script, tools=module) == run("fork", script, tools=module)
 
 
+def test_the_memory_of_a_modules_views_is_stored_once(run):
+    script = """
+import tools
+with Pool(1) as pool:
+    print(pool.apply(tools.job), sum(row["size"] for row in zmesh.util.state.list_objects()) // tools.table.nbytes)
+"""
+    module = (
+        "import numpy\ntable = numpy.ones((10**5, 5))\na, b, c, d, e = table.T\ndef job(): a[0] = 2; return table[0, 0]"
+    )
+    assert run("zmesh", "import zmesh.util.state" + script, tools=module) == ("2.0 1\n", "")
+
+
 def test_only_arrays_that_may_overlap_are_sent_as_views(monkeypatch):
     table = numpy.zeros((100, 100))
     assert not views.spans_of([table[:, 0], table[:, 1], table[:50, 2], numpy.zeros(3)])
     assert len(views.spans_of([table[:, 0], table[::7, 1], table[::3, 1]])) == 3
     assert len({id(span) for span in views.spans_of([table, *table]).values()}) == 1
+
+    assert len(views.spans_of(list(numpy.zeros((10, 1000)).T[::4]))) == 250
 
     def undecided(*_, **__):
         raise numpy.exceptions.TooHardError
@@ -670,6 +747,9 @@ with Pool(1) as pool:
         try: pool.map(job, items)
         except zmesh.exceptions.SerializationError as error: print("shared memory" in str(error))
     print(pool.map(read, table[:2]), pool.map(fill, [torch.ones(2)]))
+import joblib, zmesh.util.joblib
+zmesh.util.joblib.register()
+assert joblib.Parallel(2, backend="zmesh")(joblib.delayed(fill)(row) for row in table) == [None] * 4  # as with loky
 """
     assert run(mode, script) == ("True\nTrue\nTrue\n[3000.0, 3000.0] [None]\n", "")
 

@@ -160,7 +160,7 @@ def test_proxies_work_in_the_standard_librarys_own_children(tmp_path):
         ("from zmesh.util.multiprocessing import Pipe", "Use a Queue"),
         ("mp.RawArray('i', 1)", "hosts share no memory"),
         ("mp.Array('i', 1).get_obj()", "hosts share no memory"),
-        ("mp.Process(target=print, args=[(n for n in ())]).start()", "SerializationError"),
+        ("import threading; mp.Process(target=print, args=[threading.Lock()]).start()", "SerializationError"),
     ],
 )
 def test_what_cannot_work_raises_at_once(tmp_path, line, reason):

@@ -9,7 +9,8 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._parallel import memmaps
-from zmesh._parallel.actors import script_top, worker
+from zmesh._parallel.actors import worker
+from zmesh._parallel.actors.script_top import ScriptTop
 from zmesh._parallel.calls import Settings
 from zmesh._runtime.program import library_settings, warning_filters
 from zmesh._runtime.session.session import get_current
@@ -27,11 +28,12 @@ class Inheritance:
         initial: The ref of the initializer and its arguments, if there is one.
     """
 
-    def __init__(self, pool: by_value.Pool, initial: list[Any], settings: Settings) -> None:
+    def __init__(self, pool: by_value.Pool, initial: list[Any], settings: Settings, script: ScriptTop | None) -> None:
         self._given, self._numbers = settings.given, settings.numbers
         self._pool, self._initial, self._is_forked = pool, initial, settings.inherits
         self._authkey = bytes(process.current_process().authkey)
-        self._script = script_top.of_program() if settings.repeats_script else None
+        self._shares_tensors = not settings.is_like_loky
+        self._script = script
         self._lock = threading.RLock()
         self._state = b""
         # The pickles of modules and of large variables, which become refs when the first worker starts. A worker
@@ -80,7 +82,7 @@ class Inheritance:
             number = next(self._numbers)
             stored, refs = tuple(self._stored), tuple(self._refs)
             inherited = worker.Inherited(
-                self._state, stored, refs, number, self._authkey, self._is_forked, self._script
+                self._state, stored, refs, number, self._authkey, self._is_forked, self._shares_tensors, self._script
             )
         return inherited, self._initial
 

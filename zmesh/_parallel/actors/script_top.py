@@ -1,6 +1,6 @@
-"""Repeats the top of the script in the workers of a `spawn` or `forkserver` pool, as the standard library does.
+"""Imports the script in the workers of a `spawn` or `forkserver` pool, as the standard library does.
 
-That is done only for its effects on modules and settings. Calls still get the script's definitions by value.
+Calls then use the definitions and variables of that import, so only names are sent; see `by_value.Pool.has_script`.
 """
 
 import contextlib
@@ -13,26 +13,28 @@ from typing import Any, NamedTuple
 
 from zmesh._base.user_modules import is_user_file
 from zmesh._runtime.program.silence import silenced
-from zmesh._runtime.values import importability, main_module
+from zmesh._runtime.values import classes, importability, main_module, pool_globals
 
 NAME = "__mp_main__"
 
 
 class ScriptTop(NamedTuple):
-    """The source of the script, and its `__file__` and similar globals."""
+    """The source of the script, its `__file__` and similar globals, and the tracking ID of each class."""
 
     source: bytes
     attributes: dict[str, Any]
+    identities: dict[str, str]
 
     def run(self) -> None:
         """In a worker, import the script under the name that `multiprocessing` uses."""
         from zmesh._parallel.actors.import_files import keeping_files
 
-        module = sys.modules[NAME] = types.ModuleType(NAME)
+        module = sys.modules["__main__"] = sys.modules[NAME] = types.ModuleType(NAME)
         vars(module).update(self.attributes)
         importability._scanned.is_importable[NAME] = True  # the program has the script under that name too
         process = vars(multiprocessing.current_process())
         process["_inheriting"] = True  # so that it cannot start a pool
+        streams = sys.stdout, sys.stderr
         try:
             if module.__package__:
                 importlib.import_module(module.__package__)
@@ -43,6 +45,11 @@ class ScriptTop(NamedTuple):
             raise
         finally:
             del process["_inheriting"]
+            sys.stdout, sys.stderr = streams  # the program has replaced its own likewise, and those get this output
+        pool_globals.use_script(vars(module))
+        for name, identity in self.identities.items():
+            if isinstance(cls := vars(module).get(name), type) and cls.__module__ == NAME:
+                classes.identify(cls, identity)
 
 
 def of_program() -> ScriptTop | None:
@@ -53,5 +60,13 @@ def of_program() -> ScriptTop | None:
         with contextlib.suppress(OSError, SyntaxError):  # it has been removed or edited
             source = path.read_bytes()
             if "__main__" in compile(source, path, "exec").co_consts:
-                return ScriptTop(source, {name: main.get(name) for name in ("__file__", "__package__")})
+                attributes = {name: main.get(name) for name in ("__file__", "__package__")}
+                return ScriptTop(source, attributes, _identities_in(main))
     return None
+
+
+def _identities_in(main: dict[str, Any]) -> dict[str, str]:
+    from cloudpickle.cloudpickle import _get_or_create_tracker_id
+
+    own = {name: cls for name, cls in main.items() if isinstance(cls, type) and cls.__module__ == "__main__"}
+    return {name: _get_or_create_tracker_id(cls) for name, cls in own.items() if cls.__qualname__ == name}

@@ -46,6 +46,7 @@ class Inherited(NamedTuple):
     number: int
     authkey: bytes
     is_forked: bool
+    shares_tensors: bool  # whether the original's workers write to the program's shared tensors
     script: ScriptTop | None
 
     def fetch(self, wanted: list[bytes | int]) -> list[bytes]:
@@ -59,6 +60,8 @@ class Inherited(NamedTuple):
     def install(self) -> Callable[[], contextlib.AbstractContextManager[None]]:
         """Apply the state to this process. Return the context in which to unpickle the program's code."""
         become_worker(self.number, os.getppid())  # that is the node, since the program may be on another host
+        if self.shares_tensors:
+            shared_arrays.watch_tensors()
         if not self.is_forked:
             from zmesh._runtime.worker import exit_handlers
 

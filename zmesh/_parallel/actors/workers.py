@@ -13,6 +13,7 @@ from zmesh._core.pools.dispatch import Dispatcher
 from zmesh._core.pools.workers import STALL_S, Hosts
 from zmesh._core.records import Entry
 from zmesh._parallel import local_proxies, memmaps
+from zmesh._parallel.actors import script_top
 from zmesh._parallel.actors.arrivals import Arrivals
 from zmesh._parallel.actors.capturing import ActorCapturer
 from zmesh._parallel.actors.exits import Exits, wait_at_exit
@@ -51,13 +52,15 @@ class ActorWorkers:
         self._settings = settings
         local_proxies.check(settings.initializer, settings.initargs)
         self._destination = by_value.Pool()
-        self._destination.has_script = settings.has_script
+        script = script_top.of_program() if settings.repeats_script else None
+        self._destination.has_script = settings.has_script or script is not None
+        self._destination.has_own_locks = not settings.is_like_loky
         initial = []
         if settings.initializer is not None:
             values = api.auto_init().values
             with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
                 initial.append(values.put((settings.initializer, settings.initargs), what="(initializer, initargs)"))
-        self.inheritance = Inheritance(self._destination, initial, settings)
+        self.inheritance = Inheritance(self._destination, initial, settings, script)
         self._capturer = ActorCapturer(self._destination)
         self._placement = Placement(settings.options)
         self._proxies: dict[Worker, WorkerProxy] = {}

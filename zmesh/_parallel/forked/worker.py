@@ -23,6 +23,7 @@ from zmesh._parallel.forked.variables import Heir, Update
 from zmesh._runtime.host import exit_steps
 from zmesh._runtime.program import generators, loggers
 from zmesh._runtime.values.change_detection import reload_edited
+from zmesh._runtime.values.shared_arrays import watch_tensors
 from zmesh.exceptions import SerializationError
 
 # The records of a batch, in this order: the loggers' configuration if it has changed, then the calls, each after its
@@ -53,6 +54,7 @@ class ForkedWorker:
     def run(self, number: int, program: int, settings: Settings) -> None:
         """Serve calls until the program closes the channel, and then do what a process does at exit."""
         become_worker(number, program)
+        watch_tensors()
         vars(util)["_run_after_forkers"]()
         generators.reseed()
         loggers.send = self._send_log_record

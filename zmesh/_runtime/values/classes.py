@@ -54,6 +54,12 @@ def identity_in(arguments: tuple[Any, ...]) -> str:
     return identity
 
 
+def identify(cls: type[Any], identity: str) -> None:
+    """Make pickles with this tracking ID load as a class that this process has defined."""
+    _by_identity[identity] = cls
+    CLASSES.identities[cls] = identity
+
+
 # Pickling a class in the sending process.
 
 
@@ -66,8 +72,7 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
             equals the inherited value.
     """
     identity = identity_in(arguments)
-    _by_identity[identity] = cls
-    CLASSES.identities[cls] = identity
+    identify(cls, identity)
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
     for name in ANNOTATORS:

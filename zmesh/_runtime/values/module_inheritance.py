@@ -25,6 +25,7 @@ from zmesh._runtime.program.warning_filters import repeating_imports
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.module_state import (
     DEPTH_MAX,
+    RESULT,
     ModuleState,
     Variable,
     assign,
@@ -33,6 +34,7 @@ from zmesh._runtime.values.module_state import (
     is_immutable,
     origin_of,
     parts_of,
+    received_spans,
 )
 from zmesh.exceptions import SerializationError
 
@@ -165,15 +167,17 @@ class Heir:
             own = _ABSENT
         if own is not _ABSENT and checksum_of(dumps(own, []) or b"") == variable.checksum:
             return
-        (data,) = self._fetch([variable.data])
+        spans = {span: data for span, data in variable.spans if span not in received_spans}
+        data, *memories = self._fetch([variable.data, *spans.values()])
+        received_spans.update(zip(spans, map(bytearray, memories), strict=True))
         try:
             new = pickle.loads(data)
         except Exception as error:  # unpickling runs user code
-            if own is not _ABSENT and not _can_be_copied(own):
+            if key == RESULT or (own is not _ABSENT and not _can_be_copied(own)):
                 return
             text = f"a pool's worker cannot load the program's value of `{key}`: {error!r}"
             raise SerializationError(f"{text}. Set it only in the pool's initializer", str(key)) from error
-        if not variable.has_views and self._is_same(own, new):
+        if not variable.spans and self._is_same(own, new):
             return
         self._keep_paths(own, new, DEPTH_MAX)
         if not _copy_into(own, new):

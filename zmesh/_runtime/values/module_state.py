@@ -31,6 +31,8 @@ RESULT = "()"  # among the parts of a cached function
 
 _PASSIVE = ("builtins", "abc", "typing")  # the modules of the metaclasses that leave attributes alone
 
+received_spans: dict[int, bytearray] = {}  # see `Variable.spans`
+
 
 class Variable(NamedTuple):
     """The driver's value of a global, or of an item or attribute in it."""
@@ -41,7 +43,7 @@ class Variable(NamedTuple):
     parts: "dict[Any, Variable] | None" = None  # of a definition, or of a value that cannot be pickled as a whole
     origin: Any = None  # of a lambda or closure: its `parts` apply to a function with this `origin_of`
     wrappers: int = 0  # of a function under its own name: see `count_wrappers`
-    has_views: bool = False  # it overlaps other arrays, so an equal value is no substitute
+    spans: tuple[tuple[int, Any], ...] = ()  # the key and data of the memory in which its arrays overlap others
 
 
 class ModuleState(NamedTuple):
@@ -146,11 +148,6 @@ def is_immutable(value: Any) -> bool:
 
 
 class _Pickler(by_value._Pickler):
-    @functools.cached_property
-    def spans(self) -> dict[int, Call]:
-        """What is pickled for each span, by its id()."""
-        return {}
-
     def reducer_override(self, value: Any) -> Any:
         cls = type(value)
         if cls in reducers.LOCKS:
@@ -168,8 +165,7 @@ class _Pickler(by_value._Pickler):
         return shared_arrays.Unshared, (type(value).__name__,)
 
     def _reduce_view(self, array: Any, span: Any) -> Any:
-        sent = self.spans.setdefault(id(span), Call(views.receive_span, span.ctypes.data, span))
-        return views.reduce_view(array, span, sent)
+        return views.reduce_view(array, span, Call(received_span, id(span)))
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         return modules.reduce_by_name(value) or super()._reduce_definition(value, name)
@@ -181,6 +177,11 @@ class _Pickler(by_value._Pickler):
         create, (code, _, *rest), (attributes, slots), *others = reduced
         namespace = Call(vars, Call(importlib.import_module, function.__globals__["__name__"]))
         return create, (code, namespace, *rest), (attributes, slots | {"__globals__": {}}), *others
+
+
+def received_span(key: int) -> Any:
+    """In a worker, return the memory of arrays that overlap."""
+    return received_spans[key]
 
 
 def _attributes_of_wrapper(wrapper: types.FunctionType) -> dict[str, Any]:
@@ -228,6 +229,7 @@ class Recorder:
         ]
         self._of_libraries = set(map(id, itertools.chain.from_iterable(libraries)))
         self._pickled: dict[int, tuple[Any, Variable]] = {}  # by id(); the value keeps that from being reused
+        self._spans: dict[int, Any] = {}  # what stands for the data of each span, by its id()
         self._functions: dict[types.FunctionType, dict[Any, Variable]] = {}  # the parts of each
 
     def modules(self) -> Iterator[tuple[str, ModuleState]]:
@@ -317,7 +319,13 @@ class Recorder:
                 parts = parts_of(value) if depth and is_record and len(parts_of(value)) <= PARTS_MAX else {}
                 return Variable(id(value), parts=self._record_all(parts, module, depth - 1))
             identity = 0 if cls in PLAIN else id(value)
-            has_views = bool(THREAD.spans) and not THREAD.spans.keys().isdisjoint(map(id, views.arrays_in([value])))
-            variable = Variable(identity, self._wrap(data), checksum_of(data), has_views=has_views)
+            variable = Variable(identity, self._wrap(data), checksum_of(data), spans=self._spans_of(value))
             self._pickled[id(value)] = value, variable
         return self._pickled[id(value)][1]
+
+    def _spans_of(self, value: Any) -> tuple[tuple[int, Any], ...]:
+        """Record the memory of the arrays in a value that overlap others, unless an earlier variable has it too."""
+        arrays = views.arrays_in([value]) if THREAD.spans else []
+        spans = {id(span): span for array in arrays if (span := THREAD.spans.get(id(array))) is not None}
+        self._spans |= {key: self._wrap(bytes(span)) for key, span in spans.items() if key not in self._spans}
+        return tuple((key, self._spans[key]) for key in spans)

@@ -56,6 +56,7 @@ class _PoolWorker:
         # This worker's copy of each of the driver's globals dicts, by the key that the driver assigned.
         self.namespaces: dict[Any, dict[str, Any]] = {}
         self.scopes: dict[int, Scope] = {}  # by id() of the namespace or class
+        self.script: dict[str, Any] | None = None  # see `use_script`
         self.loaded: dict[tuple[int, str], _Loaded] | None = None  # see `replacing_together`
 
 
@@ -125,6 +126,13 @@ def start() -> None:
     _worker.is_started = main_module.is_worker()
 
 
+def use_script(imported: dict[str, Any]) -> None:
+    """Let a lambda that arrives use the globals of this worker's own import of the script, and only add to them."""
+    _worker.script = imported
+    scope = _worker.scopes[id(imported)] = Scope(imported)
+    scope.pinned |= imported.keys()
+
+
 def run_initializer(initializer: Callable[..., object], initargs: tuple[Any, ...]) -> None:
     """Call the pool's initializer, and protect the variables that it sets or modifies from later overwriting."""
     before = {key: dict(scope.values) for key, scope in _worker.scopes.items()}
@@ -153,6 +161,8 @@ def namespace(key: Any, initial: dict[str, Any]) -> dict[str, Any]:
     """Return the globals for a function that is being unpickled."""
     if not _worker.is_started:
         return initial
+    if key[0] == "__main__" and _worker.script is not None:
+        return _worker.script
     if key not in _worker.namespaces:
         _worker.namespaces[key] = initial
         _worker.scopes[id(initial)] = Scope(initial)

@@ -23,6 +23,7 @@ from zmesh._runtime.values.state import THREAD, SentinelKey
 # object's class, and each value is the (module, attribute) that holds the object. A copy of a global random generator
 # would repeat its numbers in every worker, and a copy of a sentinel would fail identity checks.
 _SINGLETONS = GLOBAL_GENERATORS | {
+    ("fastapi.datastructures", "DefaultPlaceholder"): ("fastapi.datastructures", "_Unset"),
     ("dataclasses", "_MISSING_TYPE"): ("dataclasses", "MISSING"),
     ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
@@ -69,7 +70,7 @@ def table() -> DispatchTable:
     The table is a plain dict, because lookups in cloudpickle's own ChainMap are slow.
     """
     reducers: DispatchTable = _path_reducer() | slices.reducers() | copyreg.dispatch_table | REDUCERS | _own_reducers()
-    if THREAD.is_inheriting:
+    if THREAD.is_inheriting and THREAD.pool is not None and THREAD.pool.has_own_locks:
         reducers |= LOCKS | {threading.local: lambda local: (threading.local, (), vars(local))}
     tempfile = sys.modules.get("tempfile")
     if tempfile is not None:
@@ -136,7 +137,7 @@ def make_property(cls: type[property], *accessors: Any) -> property:
 
 
 def is_singleton(value: Any) -> bool:
-    """Return whether this is a global random generator or a sentinel of `dataclasses`."""
+    """Return whether this is a global random generator or a library's sentinel."""
     cls = type(value)
     return _is_at(value, _SINGLETONS.get((cls.__module__, cls.__name__)))
 

@@ -30,6 +30,7 @@ class Pool:
         used_by_initializer: The names of the script's globals that the initializer refers to.
     """
 
+    has_own_locks = False  # whether its workers get new locks and thread-local objects in place of the script's
     has_script = False  # whether its workers import the script, and so need only the names of its definitions
 
     def __init__(self) -> None:

@@ -13,10 +13,9 @@ from typing import Any
 from zmesh._base.user_modules import is_user_module
 
 OVERLAP_WORK_MAX = 10_000  # arrays count as overlapping if it takes NumPy more steps to find out
+COMPARED_MAX = 50  # and so do more than this many whose memory is interleaved
 SLACK = 2  # arrays with interleaved memory are sent with all of it, if that is at most this many times their size
 _CONTAINERS = (list, tuple, dict, deque, types.SimpleNamespace, types.CellType, types.MethodType, functools.partial)
-
-_received: dict[int, Any] = {}  # see `receive_span`
 
 
 def arrays_in(values: Iterable[Any]) -> list[Any]:
@@ -57,7 +56,7 @@ def spans_of(arrays: Iterable[Any]) -> dict[int, Any]:
     for group in (group for group in groups if len(group) > 1):
         span = memory_at(*bounds_of(group))
         is_dense = span.nbytes <= SLACK * sum(array.nbytes for array in group)
-        if is_dense or any(itertools.starmap(_overlap, itertools.combinations(group, 2))):
+        if is_dense or len(group) > COMPARED_MAX or any(itertools.starmap(_overlap, itertools.combinations(group, 2))):
             spans |= dict.fromkeys(map(id, group), span)
     return spans
 
@@ -90,8 +89,3 @@ def reduce_view(array: Any, span: Any, sent_span: Any = None) -> Any:
     """Return a reduce tuple for an array as a view of a span. `sent_span` is pickled in place of that, if given."""
     memory = span if sent_span is None else sent_span
     return type(array), (array.shape, array.dtype, memory, array.ctypes.data - span.ctypes.data, array.strides)
-
-
-def receive_span(address: int, span: Any) -> Any:
-    """Return the first copy of a span, for variables that are pickled one by one. The address is the sender's."""
-    return _received.setdefault(address, span)
