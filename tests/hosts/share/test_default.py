@@ -114,7 +114,7 @@ def test_a_module_that_is_rewritten_during_the_run_is_imported_as_it_is_then(lab
         with zmesh.Executor(1) as executor:
             assert executor.submit(job, "by_task").result() == "the task"
             write("by_program.py", "X = 'the program'"), write("used.py", "X = 'reloaded'")
-            assert list(executor.map(job, ["by_program", "used"])) == ["the program", "reloaded"]
+            assert (got := list(executor.map(job, ["by_program", "used"]))) == ["the program", "reloaded"], got
     """
     twice(lab, program)
 

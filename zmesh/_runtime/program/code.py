@@ -115,16 +115,16 @@ class Code:
             return FileFinder(entry, *_LOADERS)
         raise ImportError("it is not a directory of the program")
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(self, name: str, path: object = None, target: Any = None) -> ModuleSpec | None:
         """Find one of the program's modules. The host's own is used only if it has the same source."""
         if name not in self.index.imported and not (path is None and self._adopt(name)):
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # an earlier finder may be the caller
         others = (finder for finder in later if not isinstance(finder, Code | _LateModules))
-        own = next(filter(None, (finder.find_spec(name, None) for finder in others)), None)
+        own = next(filter(None, (finder.find_spec(name, None, target) for finder in others)), None)
         if own is not None and own.has_location and self._may_stand_in(name, own):
             return own
-        sent = _Finder(self, self.index.imported[name][0]).find_spec(name)
+        sent = _Finder(self, self.index.imported[name][0]).find_spec(name, target)
         is_namespace = own is not None and not own.has_location and (sent is None or not sent.has_location)
         return own if is_namespace else sent
 
