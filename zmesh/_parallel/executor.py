@@ -38,7 +38,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     Args:
         max_workers: Maximum number of worker processes. Default: the number of CPUs in the mesh, including those
             that join later. Workers reserve no CPUs unless `options` says so.
-        mp_context: If its start method is "spawn" or "forkserver", workers do not inherit the variables of modules.
+        mp_context: If its start method is "spawn" or "forkserver", workers import the script instead of inheriting.
         initializer: Called as `initializer(*initargs)` when a worker starts. If it raises, the pool is broken.
         initargs: The arguments for `initializer`.
         max_tasks_per_child: Number of calls after which a worker is replaced. Default: no limit.

@@ -13,7 +13,6 @@ from tests.mesh.interfaces.generated_programs import INTERFACES, SHELL, generate
 SPAWNED = [name for name in INTERFACES if not name.startswith("fork")]
 # Where zmesh is better than the original, because workers observe what the program itself does.
 BETTER = {
-    "script": ["spawn pool", "spawn executor"],  # the script's variables are current
     "log": SPAWNED,  # records reach the program's handlers
     "hash": SPAWNED,  # workers have one hash seed
 }

@@ -298,6 +298,7 @@ class Refused(Exception): pass
 @dataclasses.dataclass(frozen=True, slots=True)
 class Model:
     size: int
+    class Part(enum.Enum): A = 1
     def look(self): return self.size, rate, loaded
 class Tee:
     def __init__(self): self.file, self.stream = open("log", "a"), sys.stdout
@@ -306,6 +307,9 @@ class Tee:
 def refuse(): raise Refused(loaded)
 state.MODE, state.MODELS, state.refuse = Mode.FAST, {{Model(1): Model}}, refuse
 rate, loaded, pid, database, sys.stdout = 1, None, os.getpid(), sqlite3.connect(":memory:"), Tee()
+def part(value): return Model.Part(value)
+def nested():
+    with Pool(1) as inner: return zmesh.get(zmesh.remote(lambda: Model(3)).remote()), inner.map(part, [1])
 def load(): global loaded; loaded = SETTINGS["name"] = "weights"
 def job(model):
     print(state.SETTINGS, pid == os.getpid(), database.execute("select 1").fetchone(), flush=True)
@@ -320,6 +324,8 @@ if __name__ == "__main__":
             assert pool.submit(lambda model: (type(model) is Model, loaded, offset), zmesh.put(Model(1))).result() == (
                 True, "weights", 10
             )
+            assert pool.submit(nested).result() == (Model(3), [Model.Part.A])
+            assert type(pool.submit(refuse).exception()) is Refused
     with open("log", "r+") as log: print(result, result[2] == Model(2), log.read().count("name"), log.truncate(0))
 """
     theirs = run("standard", script, state="SETTINGS = {}")

@@ -9,6 +9,7 @@ import multiprocessing
 import pathlib
 import sys
 import types
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from zmesh._base.user_modules import is_user_file
@@ -27,11 +28,13 @@ class ScriptTop(NamedTuple):
 
     def run(self) -> None:
         """In a worker, import the script under the name that `multiprocessing` uses."""
+        from cloudpickle.cloudpickle import _lookup_class_or_track
+
         from zmesh._parallel.actors.import_files import keeping_files
 
         module = sys.modules["__main__"] = sys.modules[NAME] = types.ModuleType(NAME)
         vars(module).update(self.attributes)
-        importability._scanned.is_importable[NAME] = True  # the program has the script under that name too
+        importability.mark_unimportable(NAME)  # for the tasks that calls may submit
         process = vars(multiprocessing.current_process())
         process["_inheriting"] = True  # so that it cannot start a pool
         streams = sys.stdout, sys.stderr
@@ -47,9 +50,9 @@ class ScriptTop(NamedTuple):
             del process["_inheriting"]
             sys.stdout, sys.stderr = streams  # the program has replaced its own likewise, and those get this output
         pool_globals.use_script(vars(module))
-        for name, identity in self.identities.items():
-            if isinstance(cls := vars(module).get(name), type) and cls.__module__ == NAME:
-                classes.identify(cls, identity)
+        for cls in _classes_in(vars(module), NAME):
+            if identity := self.identities.get(cls.__qualname__):  # so that pickles by value lead to the same class
+                classes.identify(_lookup_class_or_track(identity, cls), identity)
 
 
 def of_program() -> ScriptTop | None:
@@ -68,5 +71,12 @@ def of_program() -> ScriptTop | None:
 def _identities_in(main: dict[str, Any]) -> dict[str, str]:
     from cloudpickle.cloudpickle import _get_or_create_tracker_id
 
-    own = {name: cls for name, cls in main.items() if isinstance(cls, type) and cls.__module__ == "__main__"}
-    return {name: _get_or_create_tracker_id(cls) for name, cls in own.items() if cls.__qualname__ == name}
+    return {cls.__qualname__: _get_or_create_tracker_id(cls) for cls in _classes_in(main, "__main__")}
+
+
+def _classes_in(namespace: Mapping[str, Any], module: str, prefix: str = "") -> Iterator[type[Any]]:
+    """Yield the classes that a module defines, and those nested in them."""
+    for name, value in list(namespace.items()):
+        if isinstance(value, type) and (value.__module__, value.__qualname__) == (module, prefix + name):
+            yield value
+            yield from _classes_in(vars(value), module, f"{prefix}{name}.")

@@ -41,6 +41,12 @@ def unimportable() -> tuple[bytes, ...]:
     return _scanned.unimportable
 
 
+def mark_unimportable(name: str) -> None:
+    """Have a module pickled by value that has replaced another one, which may have been scanned."""
+    _scanned.is_importable[name] = False
+    _scanned.unimportable += (name.encode(),)
+
+
 def is_bound(definition: Any) -> bool:
     """Return whether looking up a function's or class's qualified name in its module finds that same object."""
     try:

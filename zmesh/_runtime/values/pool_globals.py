@@ -199,4 +199,6 @@ def known_to_caller() -> Mapping[str, Any] | None:
     """
     if not _worker.is_started:
         return None
+    if _worker.script is not None:
+        return _worker.script
     return {name: definition for name, definition in main_module.names().items() if id(definition) in _worker.scopes}
