@@ -13,6 +13,7 @@ from zmesh._core.pools.dispatch import Dispatcher
 from zmesh._parallel.callables import Captured
 from zmesh._parallel.chunks import AnyFuture
 from zmesh._parallel.refusals import Refusals
+from zmesh._runtime.program import ray_mode
 
 worker_numbers = itertools.count(1)  # across all pools, as in multiprocessing
 
@@ -60,13 +61,15 @@ class Settings:
     ) -> None:
         self.max_workers, self.calls_max, self.options = max_workers, calls_max, options
         self.initializer, self.initargs = initializer, initargs
-        if context is None and _has_chosen_spawn():
+        is_standard = not ray_mode.has_semantics()  # Ray's pools always send the script's variables
+        if context is None and is_standard and _has_chosen_spawn():
             context = multiprocessing.get_context()
         method = getattr(context, "get_start_method", lambda allow_none: "fork")(allow_none=False)
         self.inherits, self.is_like_loky = method == "fork", method == "loky"
         self.given: dict[str, dict[str, Any]] = getattr(context, "zmesh_variables", {})
         self.has_script: bool = getattr(context, "zmesh_has_script", False)
-        self.repeats_script = method in ("spawn", "forkserver") and hasattr(context, "Pool")  # unlike `zmesh launch`'s
+        is_real = hasattr(context, "Pool")  # `zmesh launch` passes stand-ins, and imports the script itself
+        self.repeats_script = is_standard and is_real and method in ("spawn", "forkserver")
         self.numbers: Iterator[int] = getattr(context, "zmesh_numbers", worker_numbers)
         self.awaits_calls = self.awaits_workers = True
         self.is_interruptible = False

@@ -275,6 +275,19 @@ with open("log") as log: print(log.read().split())
     assert run(mode, script) == ("['0', '1', '2']\n", "")
 
 
+def test_with_the_semantics_of_ray_a_spawning_pool_gets_the_scripts_variables(run):
+    script = """
+rate = 1
+def read(): return rate
+if __name__ == "__main__":
+    rate = 2
+    multiprocessing.set_start_method("spawn")
+    for context in None, multiprocessing.get_context():
+        with Pool(1, context=context) as pool: print(pool.apply(read))
+"""
+    assert run("ray", script) == ("2\n2\n", "")
+
+
 def test_the_workers_of_joblib_do_not_import_the_script(run):
     script = """
 import joblib, state, zmesh.util.joblib
